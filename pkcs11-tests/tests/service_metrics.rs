@@ -88,7 +88,8 @@ fn a_monitor_learns_who_calls() {
     are_connected(1.0);
     check(call!(module, C_Finalize, null_mut())).expect("C_Finalize");
     are_connected(0.0);
-    assert_eq!(calls("calls_total"), answered + 1001.0, "what a connection did stays counted");
+    // The last call ends the sessions.
+    assert_eq!(calls("calls_total"), answered + 1002.0, "what a connection did stays counted");
     assert!(calls("accepted_connections_total") >= 1.0 && calls("refused_connections_total") == 0.0);
     assert!(
         metrics(&address).contains_key(&format!("build_info{{version=\"{}\"}}", env!("CARGO_PKG_VERSION")))

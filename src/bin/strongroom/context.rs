@@ -198,8 +198,8 @@ impl Context {
         }
         Err(Failure::new(format!("There is no token yet at {}.", token.path().display()))
             .next(
-            "if it lies elsewhere, bring its folder back. `strongroom init` makes a new one with an officer and a user, \
-             `strongroom cluster activate` with an officer alone.",
+            "`strongroom init` makes it with an officer and a user, `strongroom cluster activate` with an officer alone. If \
+             the token lies elsewhere, bring its folder back instead.",
         ))
     }
 
