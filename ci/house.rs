@@ -105,7 +105,7 @@ fn arrows_point_down_only() {
     assert!(arrows > 100, "only {arrows} arrows seen: the guard has gone blind");
 }
 
-/// Small programs use the client's package, so it brings no file of tokens and no cryptography.
+/// Small programs use the client's package, so it brings no file of tokens, and no cryptography but TLS.
 #[test]
 fn the_client_builds_without_the_library() {
     let tree =

@@ -18,7 +18,7 @@ pub use allow::{Allowed, Switch};
 pub use kms::{KmsAllowed, KmsConfig, KmsUser, may_use};
 pub use place::{base, distrust_environment, variable};
 pub use service::{ClientConfig, ServiceConfig};
-pub use strongroom_client::RemoteSlot;
+pub use strongroom_client::{Address, RemoteSlot};
 pub use text::{read_small, text};
 
 use crate::complaint::complain;
@@ -44,6 +44,8 @@ pub struct Config {
     pub log_level: log::LevelFilter,
     /// `[[slot]]`: the slots with a token here.
     pub slots: Vec<SlotConfig>,
+    /// The file has no `[[slot]]`, so `slots` has the usual one.
+    pub has_usual_slot: bool,
     /// `[[slot]]` with `service`: the slots whose tokens are at services.
     pub remote: Vec<RemoteSlot>,
     /// `[service]`: what `strongroom serve` offers.
@@ -282,10 +284,13 @@ impl Config {
     pub fn load(argument: Option<&str>) -> Result<Config> {
         match find(argument) {
             Some(path) => Config::read(&path),
-            None => {
-                Config::from_file(File::default(), Path::new(".")).map_err(|e| Error::ArgumentsBad.because(e))
-            }
+            None => Config::usual(),
         }
+    }
+
+    /// What holds without a file.
+    pub fn usual() -> Result<Config> {
+        Config::from_file(File::default(), Path::new(".")).map_err(|e| Error::ArgumentsBad.because(e))
     }
 
     /// Reads one file. Relative paths in it are relative to its folder.

@@ -6,7 +6,7 @@
 //! service -> ffi -> session -> token -> {mechanism, store, audit} -> {object, crypto} -> {error, lock, config}
 //! ```
 //!
-//! * [`service`]: answers programs that have no token of their own, over a socket.
+//! * [`service`]: answers programs that have no token of their own, over a socket or TLS.
 //! * [`ffi`]: the C boundary: pointers in, owned values down, results out.
 //! * [`session`]: the initialised library: slots, sessions, login state, the life cycle of operations.
 //! * [`token`]: what the HSM holds, and who may do what.
@@ -18,7 +18,7 @@
 //! * [`config`], [`lock`], [`error`], [`descriptors`]: options, the order of locks, error codes, and open sockets, for all
 //!   other rooms.
 //!
-//! The library has no network. `src/sync` is a package that synchronises the hosts of a cluster; [`token::cluster::sync`] is
+//! The library knows nothing of etcd. `src/sync` is a package that synchronises the hosts of a cluster; [`token::cluster::sync`] is
 //! its door to this one.
 //!
 //! The package `strongroom-client` (`src/client`) is below all rooms: how a program without a token reaches a service.

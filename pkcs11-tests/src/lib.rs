@@ -17,6 +17,7 @@ pub mod keys;
 pub mod kms;
 pub mod links;
 pub mod native;
+pub mod network;
 pub mod params;
 pub mod promises;
 pub mod role;
@@ -275,6 +276,10 @@ impl Fixture {
         let there = service::wanted().then(|| service::start(&config));
         module.initialize(there.as_deref().unwrap_or(&config)).expect("C_Initialize");
         module.make_token();
+        if service::is_over_tls() {
+            check(call!(module, C_Finalize, null_mut())).expect("C_Finalize");
+            module.initialize(&service::start_hosts(&config)).expect("C_Initialize");
+        }
         let session = module.user();
         Fixture { module, config, folder, session }
     }

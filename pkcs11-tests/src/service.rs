@@ -2,6 +2,7 @@
 //! reach it in this way (`ci/suites service`).
 
 use crate::module_path;
+use crate::network::{self, Host};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -17,15 +18,40 @@ pub fn command() -> PathBuf {
     module_path().with_file_name("strongroom")
 }
 
+/// Tells if the tests are a client of two hosts (`THROUGH_SERVICE=tls`).
+pub fn is_over_tls() -> bool {
+    std::env::var_os("THROUGH_SERVICE").is_some_and(|way| way == "tls")
+}
+
 /// Starts a service with this configuration, which ends with this process. Returns a configuration of a slot there.
 pub fn start(config: &Path) -> PathBuf {
+    start_for_good(config, &socket(config), &[]);
+    client(config, &socket(config))
+}
+
+/// Starts two services for other machines, which end with this process. Returns the configuration of a client.
+pub fn start_hosts(config: &Path) -> PathBuf {
+    let hosts =
+        [(); 2].map(|()| Host { config: config.to_owned(), address: network::address(), service: None });
+    for Host { address, .. } in &hosts {
+        let socket = config.with_file_name(address);
+        start_for_good(config, &socket, &["--listen", address]);
+        client(config, &socket);
+        wait_for_port(address);
+    }
+    network::enroll(&hosts.each_ref(), "tests", &[])
+}
+
+fn start_for_good(config: &Path, socket: &Path, more: &[&str]) {
     // The shell's input ends with this process, whatever ends that.
-    let script = r#""$1" --config "$2" serve --socket "$3" & read -r _; kill $!"#;
     let mut shell = Command::new("sh");
-    let words = [command(), config.to_owned(), socket(config)];
-    let shell = shell.args(["-c", script, "sh"]).args(words).stdin(Stdio::piped()).stderr(Stdio::null());
+    shell.args(["-c", r#""$@" & read -r _; kill $!"#, "sh"]).arg(command()).arg("--config").arg(config);
+    shell.args(["serve", "--socket"]).arg(socket).args(more).stdin(Stdio::piped()).stderr(Stdio::null());
     std::mem::forget(shell.spawn().expect("a service"));
-    client(config)
+}
+
+fn wait_for_port(address: &str) {
+    network::soon("the service listens", || std::net::TcpStream::connect(address).is_ok());
 }
 
 /// Where the service with this configuration listens.
@@ -34,10 +60,10 @@ pub fn socket(config: &Path) -> PathBuf {
 }
 
 /// A configuration of a slot at the service with this one, which is waited for.
-fn client(config: &Path) -> PathBuf {
-    let (socket, client) = (socket(config), config.with_file_name("client.toml"));
+fn client(config: &Path, socket: &Path) -> PathBuf {
+    let client = config.with_file_name("client.toml");
     let start = Instant::now();
-    while UnixStream::connect(&socket).is_err() {
+    while UnixStream::connect(socket).is_err() {
         assert!(start.elapsed() < Duration::from_secs(30), "the service does not answer");
         std::thread::sleep(Duration::from_millis(5));
     }
@@ -62,20 +88,33 @@ impl Service {
     pub fn start_with(config: &Path, environment: &[(String, String)]) -> Service {
         let mut command = Command::new(command());
         command.envs(environment.iter().cloned());
-        Service::start_by(command, config)
+        Service::start_by(command, config, &socket(config), &[])
+    }
+
+    /// With a socket of its own, and an address for other machines.
+    pub fn listening(
+        config: &Path,
+        (socket, address): (&Path, &str),
+        environment: &[(String, String)],
+    ) -> Service {
+        let mut command = Command::new(command());
+        command.envs(environment.iter().cloned());
+        let service = Service::start_by(command, config, socket, &["--listen", address]);
+        wait_for_port(address);
+        service
     }
 
     /// As in a container: the service sees no processes but its own. Needs root.
     pub fn start_apart(config: &Path) -> Service {
         let mut unshare = Command::new("unshare");
         unshare.args(["--pid", "--fork", "--mount-proc", "--kill-child"]).arg(command());
-        Service::start_by(unshare, config)
+        Service::start_by(unshare, config, &socket(config), &[])
     }
 
-    fn start_by(mut command: Command, config: &Path) -> Service {
-        command.arg("--config").arg(config).args(["serve", "--socket"]).arg(socket(config));
+    fn start_by(mut command: Command, config: &Path, socket: &Path, more: &[&str]) -> Service {
+        command.arg("--config").arg(config).args(["serve", "--socket"]).arg(socket).args(more);
         let child = command.stderr(Stdio::null()).spawn().expect("a service");
-        Service { child, client: client(config) }
+        Service { child, client: client(config, socket) }
     }
 }
 

@@ -143,6 +143,12 @@ events! {
     EpochBegun = "epoch-begun",
     /// Everything is encrypted under the new epoch's keys, and the secrets of earlier epochs are deleted.
     EpochEnded = "epoch-ended",
+    /// An officer invited a machine to become a client. The entry has the users whom it may log in as.
+    ClientInvited = "client-invited",
+    /// The machine took the invitation. The entry has the SHA-256 of its certificate.
+    ClientEnrolled = "client-enrolled",
+    /// An officer took a client away, or its invitation.
+    ClientRevoked = "client-revoked",
     /// A change made here gave way to one that another member made at the same time.
     Overruled = "overruled",
     /// A backup was made. The entry has its file, its recipients, and the end of the log inside.
@@ -179,11 +185,14 @@ pub struct Person {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Process {
     pub pid: u32,
-    /// The program's file name. A program may give itself another one.
+    /// The program's file name. A program may give itself another one. For another machine: its address.
     pub program: String,
     /// The number of the system's account that it runs as. Absent in entries of earlier versions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub account: Option<u32>,
+    /// The name of the client, if the process is on another machine.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub client: Option<String>,
 }
 
 /// One entry of the log, in the order of its line.
@@ -313,7 +322,7 @@ impl Process {
             0 => "a program elsewhere".to_owned(),
             _ => std::fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default(),
         };
-        Process { pid, program: bounded(program.trim_end()), account: Some(account) }
+        Process { pid, program: bounded(program.trim_end()), account: Some(account), client: None }
     }
 
     fn running() -> Process {
@@ -323,7 +332,16 @@ impl Process {
             bounded(&path.as_deref().and_then(|path| path.file_name()).unwrap_or_default().to_string_lossy())
         });
         let account = Some(rustix::process::geteuid().as_raw());
-        Process { pid: std::process::id(), program: program.clone(), account }
+        Process { pid: std::process::id(), program: program.clone(), account, client: None }
+    }
+}
+
+impl Display for Process {
+    fn fmt(&self, to: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match &self.client {
+            Some(client) => write!(to, "client {client} at {}", self.program),
+            None => write!(to, "{} (process {})", self.program, self.pid),
+        }
     }
 }
 

@@ -5,14 +5,17 @@
 
 use crate::protocol::STATUS;
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
-use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with};
+use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, socket_with};
 use std::io::{Error, ErrorKind, Read, Result, Write};
+use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
 use std::os::unix::net::UnixStream;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// How long nothing may come in a call before the service is asked.
 const SILENCE: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 10 });
+/// The same for a host, which may die without a word.
+const SILENCE_OF_HOST: Duration = Duration::from_millis(400);
 /// How long a service has for the answer.
 pub const ANSWER: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 20 });
 /// How long a connection waits for its greeting: as long as systemd lets a service start.
@@ -23,22 +26,43 @@ pub fn open(path: &Path, patience: Duration) -> Result<UnixStream> {
     let socket = socket_with(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
     set_socket_timeout(&socket, Timeout::Send, Some(patience))?;
     set_socket_timeout(&socket, Timeout::Recv, Some(patience))?;
-    connect(&socket, &SocketAddrUnix::new(path)?)?;
+    rustix::net::connect(&socket, &SocketAddrUnix::new(path)?)?;
     Ok(socket.into())
 }
 
-/// `TimedOut` if the service at this socket does not answer. What else is wrong with it, its connections tell.
-fn ask(path: &Path) -> Result<()> {
-    let asked = open(path, ANSWER).and_then(|mut stream| {
-        stream.write_all(&[STATUS])?;
-        stream.read(&mut [0])
+/// A connection to `HOST:PORT`, and the address that took it. Each address of the name has so long.
+pub(crate) fn connect(host: &str, patience: Duration) -> Result<(TcpStream, SocketAddr)> {
+    let mut failure = Error::new(ErrorKind::NotFound, "its name has no address");
+    for address in host.to_socket_addrs()? {
+        match TcpStream::connect_timeout(&address, patience) {
+            Ok(stream) => return Ok((stream, address)),
+            Err(error) => failure = error,
+        }
+    }
+    Err(failure)
+}
+
+/// Whether a service at `HOST:PORT` shows a sign of life within this time.
+pub(crate) fn answers(host: &str, patience: Duration) -> bool {
+    host.to_socket_addrs().is_ok_and(|mut addresses| addresses.any(|address| host_answers(address, patience)))
+}
+
+fn host_answers(address: SocketAddr, patience: Duration) -> bool {
+    let asked = TcpStream::connect_timeout(&address, patience).and_then(|stream| {
+        stream.set_read_timeout(Some(patience))?;
+        ask(stream)
     });
-    match asked {
-        Err(error) if error.kind() == ErrorKind::WouldBlock => Err(Error::new(
-            ErrorKind::TimedOut,
-            "it hangs: nothing came, and it does not answer others either",
-        )),
-        _ => Ok(()),
+    asked.is_ok()
+}
+
+/// Being hung up on is an answer, too.
+fn ask(mut stream: impl Read + Write) -> Result<usize> {
+    stream.write_all(&[STATUS])?;
+    loop {
+        match stream.read(&mut [0]) {
+            Err(error) if error.kind() == ErrorKind::Interrupted => {}
+            done => return done,
+        }
     }
 }
 
@@ -48,22 +72,47 @@ pub fn named(error: Error) -> Error {
     if hangs { Error::new(ErrorKind::TimedOut, "it does not answer") } else { error }
 }
 
-/// From now on, the connection is for calls of any length: [`Patient`] reads the answers.
-pub fn greeted(stream: &UnixStream) -> Result<()> {
-    stream.set_read_timeout(Some(SILENCE))
+/// The service at the other end of a connection.
+pub(crate) struct Watch {
+    place: Place,
+    /// How long it has for a sign of life.
+    pub answer: Duration,
 }
 
-/// What comes over a connection to the service at this socket. `TimedOut` if the service hangs.
-pub struct Patient<'a, C>(pub C, pub &'a Path);
+enum Place {
+    Socket(PathBuf),
+    Host(SocketAddr),
+}
 
-impl<C: Read> Read for Patient<'_, C> {
-    fn read(&mut self, to: &mut [u8]) -> Result<usize> {
-        loop {
-            match self.0.read(to) {
-                Err(error) if error.kind() == ErrorKind::WouldBlock => ask(self.1)?,
-                done => return done,
-            }
+impl Watch {
+    pub fn of_socket(path: &Path) -> Watch {
+        Watch { place: Place::Socket(path.to_owned()), answer: ANSWER }
+    }
+
+    pub fn of_host(address: SocketAddr, answer: Duration) -> Watch {
+        Watch { place: Place::Host(address), answer }
+    }
+
+    /// How long nothing may move before the service is asked.
+    pub fn silence(&self) -> Duration {
+        match self.place {
+            Place::Socket(_) => SILENCE,
+            Place::Host(_) => SILENCE_OF_HOST,
         }
+    }
+
+    /// `TimedOut` if the service shows no sign of life.
+    pub fn ask(&self) -> Result<()> {
+        let is_alive = match &self.place {
+            // What else is wrong with a socket's service, its connections tell.
+            Place::Socket(path) => !open(path, self.answer)
+                .and_then(ask)
+                .is_err_and(|error| error.kind() == ErrorKind::WouldBlock),
+            // Twice, because a packet may be lost.
+            Place::Host(address) => (0..2).any(|_| host_answers(*address, self.answer / 2)),
+        };
+        let hangs = "it hangs: nothing came, and it does not answer others either";
+        if is_alive { Ok(()) } else { Err(Error::new(ErrorKind::TimedOut, hangs)) }
     }
 }
 
@@ -77,18 +126,17 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("socket");
         let listener = UnixListener::bind(&path).unwrap();
-        let client = open(&path, START).unwrap();
-        greeted(&client).unwrap();
+        let mut client = crate::stream::Stream::plain(open(&path, START).unwrap());
+        client.watch(Watch::of_socket(&path)).unwrap();
         let (call, _) = listener.accept().unwrap();
         std::thread::scope(|scope| {
             if is_alive {
                 scope.spawn(|| {
-                    // Being hung up on is an answer, too.
                     drop(listener.accept().unwrap());
                     (&call).write_all(b"answer").unwrap();
                 });
             }
-            Patient(&client, &path).read(&mut [0; 9])
+            client.read(&mut [0; 9])
         })
     }
 

@@ -19,6 +19,8 @@ pub enum Step {
 pub struct Function {
     /// The operations that it belongs to, as flags of C_SessionCancel, and what it does to them. `None`: no operation.
     pub step: Option<(CK_FLAGS, Step)>,
+    /// Its call must reach the host where the session's operations run.
+    pub is_of_operation: bool,
     /// It makes objects. Its calls have numbers, so that a call that is made again makes nothing twice.
     pub makes: bool,
     /// Its call may be made again if a service may have carried it out already.
@@ -35,6 +37,8 @@ impl Function {
         let is_other = step.is_none();
         Function {
             step,
+            is_of_operation: !is_other
+                || matches!(name, "C_GetOperationState" | "C_SetOperationState" | "C_SessionCancel"),
             makes: is_other && makes(name),
             may_repeat: !is_other || may_repeat(name),
             is_harmless: !is_other || is_harmless(name),

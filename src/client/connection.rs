@@ -1,18 +1,20 @@
 //! The connections to one service. All of them belong to one application there, so sessions and logins are the same for
 //! all threads. Each call has a connection to itself while it runs.
 
-use crate::account::connect;
-use crate::alive::{self, Patient};
+use crate::RoomFor;
+use crate::address::{Address, MOST_HOSTS};
+use crate::alive;
 use crate::descriptors::Entry;
+use crate::dial::{self, Dialer, Times};
 use crate::error::{Error, Result};
 use crate::incoming::Incoming;
 use crate::lock::locked;
-use crate::protocol::{self, Application, VERSION};
-use crate::waiting::{Patience, Waiting};
-use crate::{RemoteSlot, RoomFor};
+use crate::protocol::{self, Application, CHANGED, MOST_MARKS, VERSION};
+use crate::stream::Stream;
+use rustix::io::Errno;
 use rustix::net::{RecvFlags, SendFlags, recv, send};
 use std::io::{self, Read, Write};
-use std::os::unix::net::UnixStream;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -25,9 +27,20 @@ pub const AWAY: Duration = Duration::from_secs(30);
 /// How long it may take to hear from a service that may be gone.
 const A_MOMENT: Duration = Duration::from_secs(1);
 
+/// How long a program waits to connect to a host where it has nothing to lose, while another one could take its place.
+const FIRST_LOOK: Duration = Duration::from_millis(300);
+
+/// The place among a slot's hosts of the one that has this application.
+pub fn host_of(application: u64) -> usize {
+    application as usize % MOST_HOSTS
+}
+
 pub struct Service {
-    slot: RemoteSlot,
+    dialer: Arc<Dialer>,
+    address: Address,
     room_for: RoomFor,
+    /// A service answered before, to this program or to its parent.
+    was_there: AtomicBool,
     state: Mutex<State>,
     /// Held while a thread connects, which may take long. Others then use its connection or its failure.
     connecting: Mutex<()>,
@@ -35,14 +48,13 @@ pub struct Service {
 
 #[derive(Default)]
 struct State {
-    /// Counts the applications, from 1. The service forgets one when it ends, or when the last connection does.
+    /// The number of the last application: never 0, and never one of another host ([`host_of`]). The service forgets an
+    /// application when it ends, or when the last connection does.
     number: u64,
     application: Option<Application>,
     /// Connections without a call.
     idle: Vec<Line>,
-    /// A service answered before, to this program or to its parent.
-    was_there: bool,
-    /// The log says that there was none.
+    /// The log says that there was no service.
     was_told: bool,
     /// When the service first failed to answer.
     away: Option<Instant>,
@@ -76,28 +88,59 @@ impl From<Error> for Missed {
 pub struct Manner {
     /// The call must not be carried out twice. So look first whether the service closed the connection.
     pub once: bool,
-    /// A login is kept until this connection ends.
+    /// A socket's service keeps a login until this connection ends.
     pub keeps_login: bool,
+    /// Another host could take this one's place.
+    pub has_other: bool,
+}
+
+/// Calls that were answered.
+pub struct Answered {
+    pub application: u64,
+    /// The marks of what they changed in the token, if a host sent some.
+    pub changed: Vec<u8>,
 }
 
 /// A connection. If the program closed its descriptor, and perhaps put a file of its own there, that is left alone.
 struct Line {
     entry: Entry,
-    stream: Arc<UnixStream>,
+    stream: Stream,
     incoming: Incoming,
-    patience: Patience,
     /// The login that is kept as long as this connection is open, by its place in `State::logins`.
     keeps: Option<u64>,
 }
 
 impl Line {
     fn is_open(&self) -> bool {
-        self.entry.is_still(&*self.stream)
+        self.entry.is_still(self.stream.socket())
     }
 
     /// Whether the service has not closed it. Nothing comes unasked.
     fn is_answered(&self) -> bool {
-        !matches!(recv(&*self.stream, &mut [0; 1], RecvFlags::PEEK | RecvFlags::DONTWAIT), Ok((0, _)))
+        let came = recv(self.stream.socket(), &mut [0; 1], RecvFlags::PEEK | RecvFlags::DONTWAIT);
+        matches!(came, Ok((1.., _)) | Err(Errno::AGAIN | Errno::INTR))
+    }
+
+    /// Gives so many answers to `take`. Returns the marks that came with them.
+    fn answers(
+        &mut self,
+        count: usize,
+        mut take: impl FnMut(Result<&[u8]>) -> Result<()>,
+    ) -> io::Result<Vec<u8>> {
+        let (mut changed, mut left) = (Vec::new(), count);
+        while left > 0 {
+            let answer =
+                self.incoming.message(&mut self.stream, LONGEST)?.ok_or(io::ErrorKind::UnexpectedEof)?;
+            match answer.ok().and_then(|answer| answer.strip_prefix(&CHANGED)) {
+                Some(marks) if marks.len() <= MOST_MARKS => changed = marks.to_vec(),
+                _ => {
+                    take(answer).map_err(|error| io::Error::other(error.name()))?;
+                    left -= 1;
+                }
+            }
+        }
+        self.incoming.forget();
+        Ok(changed)
     }
 }
 
@@ -105,7 +148,7 @@ impl Drop for Line {
     fn drop(&mut self) {
         if !self.is_open() {
             // The descriptor is closed with the last owner, which this one makes never go away.
-            std::mem::forget(Arc::clone(&self.stream));
+            std::mem::forget(Arc::clone(self.stream.socket()));
         }
     }
 }
@@ -129,50 +172,54 @@ impl State {
         }
         Ok(None)
     }
-
-    /// How long a new connection may wait for its greeting.
-    fn patience(&self) -> Duration {
-        match self.away {
-            Some(since) => AWAY.saturating_sub(since.elapsed()).max(A_MOMENT),
-            None if self.was_there => AWAY,
-            None => alive::START,
-        }
-    }
 }
 
 impl Service {
-    /// `was_there`: a parent process reached it.
-    pub fn new(slot: RemoteSlot, room_for: RoomFor, was_there: bool) -> Service {
-        let state = Mutex::new(State { was_there, ..State::default() });
-        Service { slot, room_for, state, connecting: Mutex::default() }
+    /// The service at this place among the slot's. `was_there`: a parent process reached it.
+    pub fn new(dialer: &Arc<Dialer>, host: usize, room_for: RoomFor, was_there: bool) -> Service {
+        Service {
+            dialer: Arc::clone(dialer),
+            address: dialer.slot.service[host].clone(),
+            room_for,
+            was_there: AtomicBool::new(was_there),
+            state: Mutex::new(State { number: host as u64, ..State::default() }),
+            connecting: Mutex::default(),
+        }
     }
 
-    /// Whether a service answered before.
+    pub fn address(&self) -> &Address {
+        &self.address
+    }
+
+    /// Whether a service answered before. Takes no lock, so a forked child may ask.
     pub fn was_there(&self) -> bool {
-        locked(&self.state).was_there
+        self.was_there.load(Ordering::Relaxed)
     }
 
-    /// Whether a service answered before, and was not away for long.
-    pub fn is_expected(&self) -> bool {
-        let state = locked(&self.state);
-        state.was_there && state.away.is_none_or(|since| since.elapsed() < AWAY)
+    pub fn is_away_for_long(&self) -> bool {
+        locked(&self.state).away.is_some_and(|since| since.elapsed() >= AWAY)
     }
 
     /// Tells if a service answers.
-    pub fn is_there(&self) -> bool {
+    pub fn is_there(&self, manner: Manner) -> bool {
         let (is_known, was_told) = {
             let mut state = locked(&self.state);
             state.idle.retain(|line| line.is_open() && line.is_answered());
             (!state.idle.is_empty(), state.was_told)
         };
-        let place = self.slot.service.display();
+        if let Address::Tls(_) = self.address {
+            // Only the greeting shows whether the host accepts this client.
+            return is_known || self.call(None, manner, (&[], 0), |_| Ok(())).is_ok();
+        }
+        let place = &self.address;
         // Programs that look for tokens first never get to a call that would log it.
         let why = |error: &io::Error| match error.kind() {
             io::ErrorKind::Other => log::warn!("the service at {place} is not believed: {error}"),
             _ if was_told => {}
             _ => log::warn!("no service answers at {place}: {error}"),
         };
-        let is_there = is_known || connect(&self.slot, alive::START).inspect_err(why).is_ok();
+        let is_there =
+            is_known || self.dialer.dial(place, Times::of_socket(alive::START)).inspect_err(why).is_ok();
         let mut state = locked(&self.state);
         match is_there {
             true => state.away = None,
@@ -182,58 +229,62 @@ impl Service {
         is_there
     }
 
+    /// How long to wait for a host.
+    fn times_of_host(&self, manner: Manner) -> Times {
+        match manner.has_other {
+            true => Times::ONE_OF_SEVERAL,
+            false if self.dialer.slot.service.len() > 1 => Times::LAST,
+            false => Times::ONLY,
+        }
+    }
+
+    /// How long a new connection may take.
+    fn times(&self, state: &State, manner: Manner) -> Times {
+        match (&self.address, state.away) {
+            (Address::Tls(_), _) if manner.has_other && state.application.is_none() => {
+                Times { connect: FIRST_LOOK, ..Times::ONE_OF_SEVERAL }
+            }
+            (Address::Tls(_), _) => self.times_of_host(manner),
+            (_, Some(since)) => Times::of_socket(AWAY.saturating_sub(since.elapsed()).max(A_MOMENT)),
+            (_, None) => Times::of_socket(if self.was_there() { AWAY } else { alive::START }),
+        }
+    }
+
     /// The number of the present application.
     pub fn present(&self) -> Option<u64> {
         let state = locked(&self.state);
         state.application.map(|_| state.number)
     }
 
-    /// Whether the application with this number is still there, as far as is known.
-    pub fn has(&self, application: u64) -> bool {
-        self.present() == Some(application)
-    }
-
     /// Sends calls of the application with this number, or of the present one. `take` gets each answer, or `HostMemory` for
-    /// an answer that this process has no memory for. Returns the application's number.
+    /// an answer that this process has no memory for.
     pub fn call(
         &self,
         application: Option<u64>,
         manner: Manner,
         (messages, count): (&[u8], usize),
-        mut take: impl FnMut(Result<&[u8]>) -> Result<()>,
-    ) -> std::result::Result<u64, Missed> {
+        take: impl FnMut(Result<&[u8]>) -> Result<()>,
+    ) -> std::result::Result<Answered, Missed> {
         let (number, mut line) = self.line(application, manner)?;
-        if (&*line.stream).write_all(messages).is_err() {
+        let is_socket = matches!(self.address, Address::Unix(_));
+        if !is_socket {
+            line.stream.allow(self.times_of_host(manner).answer);
+        }
+        if line.stream.write_all(messages).is_err() {
             // The service closed the connection before it had the whole call.
             self.lose(number);
             return Err(Missed::Ended);
         }
-        let mut exchange = || {
-            let Line { stream, incoming, patience, .. } = &mut line;
-            for _ in 0..count {
-                let answer =
-                    incoming.message(Patient(Waiting(stream, patience), &self.slot.service), LONGEST)?;
-                let answer = answer.ok_or(io::ErrorKind::UnexpectedEof)?;
-                take(answer).map_err(|error| io::Error::other(error.name()))?;
-            }
-            incoming.forget();
-            io::Result::Ok(())
-        };
-        if let Err(error) = exchange() {
+        let changed = line.answers(count, take).map_err(|error| {
             self.lose(number);
-            let path = self.slot.service.display();
-            let why = format_args!("the service at {path} ended: {error}").to_string();
-            let lost = Error::DeviceRemoved.because(why);
+            let lost =
+                Error::DeviceRemoved.because(format!("the service at {} ended: {error}", self.address));
             // An answer that makes no sense would come again.
-            return Err(if error.kind() == io::ErrorKind::Other {
-                Missed::Refused(lost)
-            } else {
-                Missed::Cut(lost)
-            });
-        }
+            if error.kind() == io::ErrorKind::Other { Missed::Refused(lost) } else { Missed::Cut(lost) }
+        })?;
         let mut state = locked(&self.state);
         if state.number == number && state.application.is_some() {
-            if manner.keeps_login {
+            if manner.keeps_login && is_socket {
                 line.keeps = Some(state.logins);
                 line.entry.leave_to_children();
             }
@@ -241,11 +292,11 @@ impl Service {
                 state.idle.push(line);
             }
         }
-        Ok(number)
+        Ok(Answered { application: number, changed })
     }
 
     /// Forgets an application, whose sessions are gone.
-    fn lose(&self, number: u64) {
+    pub fn lose(&self, number: u64) {
         let mut state = locked(&self.state);
         if state.number == number {
             state.end();
@@ -256,7 +307,7 @@ impl Service {
     pub fn forget(&self, last_words: &[u8]) {
         let lines = locked(&self.state).end();
         for line in lines.iter().filter(|line| line.keeps.is_some() && line.is_open()) {
-            let _ = send(&*line.stream, last_words, SendFlags::DONTWAIT | SendFlags::NOSIGNAL);
+            let _ = send(line.stream.socket(), last_words, SendFlags::DONTWAIT | SendFlags::NOSIGNAL);
         }
     }
 
@@ -272,7 +323,7 @@ impl Service {
         };
         // The application ends with its last connection, and its sessions must not.
         if let Some(application) = application.filter(|_| !kept.is_empty())
-            && let Ok((same, line)) = self.connect(application, A_MOMENT)
+            && let Ok((same, line)) = self.connect(application, Times::of_socket(A_MOMENT))
             && same == application
         {
             locked(&self.state).idle.push(line);
@@ -289,7 +340,7 @@ impl Service {
             state.failures
         };
         let _others_wait = locked(&self.connecting);
-        let (known, patience) = {
+        let (known, times) = {
             let mut state = locked(&self.state);
             if let Some(line) = state.line(wanted, manner)? {
                 return Ok((state.number, line));
@@ -297,15 +348,16 @@ impl Service {
             if state.failures != failures {
                 return Err(Missed::Absent(Error::TokenNotPresent));
             }
-            (state.application, state.patience())
+            (state.application, self.times(&state, manner))
         };
-        let connected = self.connect(known.unwrap_or([0; 24]), patience);
+        let connected = self.connect(known.unwrap_or([0; 24]), times);
         let mut state = locked(&self.state);
         match connected {
             Ok((application, line)) => {
-                (state.was_there, state.away) = (true, None);
+                self.was_there.store(true, Ordering::Relaxed);
+                state.away = None;
                 if state.application != Some(application) {
-                    (state.application, state.number) = (Some(application), state.number + 1);
+                    (state.application, state.number) = (Some(application), state.number + MOST_HOSTS as u64);
                 }
                 if wanted.is_none_or(|one| one == state.number) {
                     return Ok((state.number, line));
@@ -317,27 +369,23 @@ impl Service {
                 state.application = None;
                 state.failures += 1;
                 state.away.get_or_insert_with(Instant::now);
-                let place = self.slot.service.display();
-                let why = format_args!("no service answers at {place}: {}", alive::named(error)).to_string();
+                let why = format!("no service answers at {}: {}", self.address, alive::named(error));
                 Err(Missed::Absent(Error::TokenNotPresent.because(why)))
             }
         }
     }
 
     /// A new connection: to this application, or to a new one if the service does not know it.
-    fn connect(&self, application: Application, patience: Duration) -> io::Result<(Application, Line)> {
-        let stream = connect(&self.slot, patience)?;
-        let (entry, incoming) = (Entry::of(&stream)?, Incoming::new(self.room_for));
-        let (stream, patience) = (Arc::new(stream), Patience::default());
-        let line = Line { entry, stream, incoming, patience, keeps: None };
-        let mut greeting = vec![VERSION];
-        greeting.extend_from_slice(&application);
-        (&*line.stream).write_all(&greeting)?;
+    fn connect(&self, application: Application, times: Times) -> io::Result<(Application, Line)> {
+        let stream = self.dialer.dial(&self.address, times)?;
+        let (entry, incoming) = (Entry::of(stream.socket())?, Incoming::new(self.room_for));
+        let mut line = Line { entry, stream, incoming, keeps: None };
+        line.stream.write_all(&[&[VERSION][..], &application].concat())?;
         let (mut version, mut answer) = ([0], [0; 24]);
-        (&*line.stream).read_exact(&mut version)?;
+        line.stream.read_exact(&mut version)?;
         protocol::check(version[0]).map_err(io::Error::other)?;
-        (&*line.stream).read_exact(&mut answer)?;
-        alive::greeted(&line.stream)?;
+        line.stream.read_exact(&mut answer)?;
+        dial::greeted(&mut line.stream, &self.address)?;
         Ok((answer, line))
     }
 }

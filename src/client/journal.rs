@@ -17,18 +17,20 @@ pub struct Journal {
     sent: (usize, usize),
     /// Calls are missing.
     has_gaps: bool,
+    /// One of the calls names a session object, which only one host has.
+    pub needs_home: bool,
 }
 
 /// A number for what an answer says, to compare it with another one. Calls with long answers are not kept.
-pub fn said(answer: &[u8]) -> u64 {
+pub fn fingerprint(answer: &[u8]) -> u64 {
     if answer.len() > 2 * MOST {
         return 0;
     }
     let (words, rest) = answer.as_chunks::<8>();
     let words = words.iter().map(|word| u64::from_le_bytes(*word));
     let all = words.chain(rest.iter().map(|byte| u64::from(*byte)));
-    all.fold(answer.len() as u64, |said, word| {
-        (said ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(31)
+    all.fold(answer.len() as u64, |sum, word| {
+        (sum ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(31)
     })
 }
 
@@ -81,11 +83,11 @@ impl Journal {
         self.answers.get(self.sent.0).is_some_and(Option::is_some)
     }
 
-    /// Takes what the service said to the first of them. Returns whether it is the one that the program had before: with another
+    /// Takes the fingerprint of what the service answered to the first of them. Returns whether it is the one that the program had before: with another
     /// initialisation vector, for instance, the operation would be another one.
-    pub fn take(&mut self, said: u64) -> bool {
+    pub fn take(&mut self, answer: u64) -> bool {
         let Some(before) = self.answers.get_mut(self.sent.0) else { return false };
-        let is_same = *before.get_or_insert(said) == said;
+        let is_same = *before.get_or_insert(answer) == answer;
         let length = Reader(&self.messages[self.sent.1..]).count().unwrap_or_default();
         self.sent = (self.sent.0 + 1, self.sent.1 + 4 + length);
         is_same

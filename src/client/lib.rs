@@ -1,32 +1,41 @@
 //! How a program reaches a Strongroom service (`strongroom serve`) without a token of its own, and what both ends say.
 //!
-//! It has no token, no file and no cryptography, so that small programs can use it. The library `strongroom` builds on it.
+//! It has no token, no database and no cryptography but TLS, so that small programs can use it. The library `strongroom` builds
+//! on it.
 //!
 //! | file | what it is for |
 //! |---|---|
-//! | `account`, `alive`, `waiting` | a connection to a socket: whose it is, whether the service hangs, how to wait for it |
+//! | `address`, `dial`, `stream` | where a service is, and a connection to it |
+//! | `tls`, `identity`, `enrolment` | how a client and the hosts of a token know each other |
+//! | `alive`, `waiting` | whether a service hangs, and how to wait for it |
 //! | `incoming` | the bytes that come in, by any protocol |
 //! | `protocol` | the messages of PKCS#11 programs: C calls and their results |
-//! | `connection` | the connections of one program to one service |
+//! | `connection`, `hosts` | the connections of one program to one service, and to all of a slot |
 //! | `sessions` | the program's sessions there, and what need not be asked again |
-//! | `slot` | the calls of one slot: `sessions` over `connection` |
+//! | `slot` | the calls of one slot: `sessions` over `hosts` |
+//! | `routes`, `changes` | which host gets a call, and what it must have first |
 //! | `comeback`, `login`, `objects`, `saved`, `search` | what a program has back after its service ended |
 //! | `calls`, `journal`, `numbers`, `tries` | which calls may be made again, and how |
 //! | `command` | the protocol of the command `strongroom`, with its connection |
 //! | `error`, `lock`, `descriptors` | error codes, the order of locks, open sockets. They are here because both ends need them |
 #![forbid(unsafe_code)]
 
-mod account;
+mod address;
 pub mod alive;
 mod calls;
+mod changes;
 mod comeback;
 pub mod command;
 mod connection;
 pub mod descriptors;
+mod dial;
 #[cfg(test)]
 #[path = "../dice.rs"]
 mod dice;
+pub mod enrolment;
 pub mod error;
+mod hosts;
+pub mod identity;
 pub mod incoming;
 mod journal;
 pub mod lock;
@@ -34,28 +43,19 @@ mod login;
 mod numbers;
 mod objects;
 pub mod protocol;
+mod routes;
 mod saved;
 mod search;
 pub mod sessions;
 pub mod slot;
+pub mod stream;
+pub mod tls;
 mod tries;
-pub mod waiting;
+mod waiting;
 
+pub use address::{Address, MOST_HOSTS, RemoteSlot};
 use error::Result;
-use std::path::PathBuf;
-
-/// A slot whose token is at a service on this host: a `[[slot]]` of the configuration with `service`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RemoteSlot {
-    /// `id`: the slot number that programs see.
-    pub id: u64,
-    /// `service`: the service's socket, written as `unix:PATH`.
-    pub service: PathBuf,
-    /// `service_account`: the Unix account that the service runs as, by name or number. Absent: any.
-    pub account: Option<String>,
-    /// `service_slot`: the slot's number there. Default 0.
-    pub theirs: u64,
-}
+pub use objects::is_of_session;
 
 /// Asks the program's heap whether there is memory for so many bytes. `HostMemory` if not.
 ///

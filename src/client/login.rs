@@ -1,10 +1,11 @@
-//! The login of a program, which comes back after its service ended.
+//! The login of a program, which comes back after its service ended, and goes along to other hosts.
 
 use crate::comeback::{PLACE, request};
-use crate::connection::Missed;
+use crate::connection::{Missed, Service, host_of};
 use crate::error::{Error, Result};
+use crate::hosts::To;
 use crate::lock::locked;
-use crate::protocol::{self, Given, KEEP_LOGIN, LOG_IN_AGAIN, Request};
+use crate::protocol::{self, CATCHING_UP, Given, KEEP_LOGIN, LOG_IN_AGAIN, Request};
 use crate::sessions::Twin;
 use crate::slot::{Call, Slot, State};
 use cryptoki_sys::*;
@@ -17,17 +18,10 @@ pub struct Login {
     pub user_type: CK_USER_TYPE,
     /// What brings the login back. `None`: the service keeps no logins.
     secret: Option<Vec<u8>>,
-    /// The application that has the login.
-    pub application: u64,
-    /// Counts the program's logins.
+    /// Counts the program's logins from 1. A new password counts as one.
     number: u64,
-}
-
-impl Login {
-    /// The same login in a forked child, which has an application of its own.
-    pub fn for_child(&self) -> Login {
-        Login { application: 0, ..self.clone() }
-    }
+    /// The number that it had before any new password.
+    began_as: u64,
 }
 
 impl State {
@@ -36,6 +30,16 @@ impl State {
         (self.login, self.has_lost_login) = (None, is_lost);
         self.objects.retain(|object| !object.is_of_login);
     }
+
+    /// The number of the login that an application has.
+    fn login_in(&self, application: u64) -> Option<u64> {
+        self.logins_at[host_of(application)].filter(|(its, _)| *its == application).map(|(_, number)| number)
+    }
+
+    /// Whether an application has the program's present login, or none as the program.
+    pub(crate) fn has_login(&self, application: u64) -> bool {
+        self.login_in(application) == self.login.as_ref().map(|login| login.number)
+    }
 }
 
 impl Slot {
@@ -43,10 +47,16 @@ impl Slot {
     pub fn log_in(&self, call: &mut Call<'_>, take: &dyn Fn(&[u8]) -> Result<CK_RV>) -> Result<CK_RV> {
         let user_type = call.request.words.get(1).copied().unwrap_or_default();
         if user_type == CKU_CONTEXT_SPECIFIC {
-            return self.call(call, take);
+            call.function.is_of_operation = true;
+            let code = self.call(call, take)?;
+            if code == CKR_PIN_LOCKED {
+                // That logs the user out, at the other hosts too.
+                self.log_out_everywhere(true);
+            }
+            return Ok(code);
         }
         // Whoever is logged in needs no PIN for this answer, so it can be asked for again.
-        self.look_for_login(call.session)?;
+        self.look_for_login(call.session, None)?;
         let lengths =
             call.request.words.iter().skip(3).step_by(2).fold(0, |sum: u64, one| sum.saturating_add(*one));
         // Arguments that make no sense have their own answer.
@@ -67,7 +77,7 @@ impl Slot {
         }
         let code = self.call_and_keep(call, take)?;
         if code == CKR_OK {
-            self.keep(call, user_type);
+            self.keep(call, user_type, None);
         }
         Ok(code)
     }
@@ -78,7 +88,7 @@ impl Slot {
         let Some(login) = login else { return self.call(call, take) };
         let code = self.call_and_keep(call, take)?;
         if code == CKR_OK {
-            self.keep(call, login.user_type);
+            self.keep(call, login.user_type, Some(login.began_as));
         }
         Ok(code)
     }
@@ -88,49 +98,96 @@ impl Slot {
         self.call(call, take)
     }
 
-    /// Remembers who is logged in, with the service's secret.
-    fn keep(&self, call: &Call<'_>, user_type: CK_USER_TYPE) {
+    /// Remembers who is logged in, with the service's secret. `began_as`: the login that goes on, if it is no new one.
+    fn keep(&self, call: &Call<'_>, user_type: CK_USER_TYPE, began_as: Option<u64>) {
         let kept = call.answers.first().and_then(|answer| protocol::answered(answer).ok());
         let secret =
             kept.filter(|(code, _)| *code == CKR_OK).and_then(|(_, pieces)| Some(pieces.first()?.1.to_vec()));
         let mut state = locked(&self.state);
-        let session = call.session.and_then(|number| state.sessions.get(&number));
-        let application = session.and_then(|session| session.twin).map_or(0, |twin| twin.application);
         state.logins += 1;
         let number = state.logins;
-        (state.login, state.has_lost_login) = (Some(Login { user_type, secret, application, number }), false);
+        let login = Login { user_type, secret, number, began_as: began_as.unwrap_or(number) };
+        (state.login, state.has_lost_login) = (Some(login), false);
+        state.logins_at[host_of(call.application)] = Some((call.application, number));
     }
 
-    /// Brings the login back at another application, if the service agrees.
-    pub(crate) fn log_in_again(&self, twin: Twin, login: &Login) -> Outcome<(), Missed> {
+    /// Gives the application of a twin the program's present login, if the service agrees, and ends any other there. The caller
+    /// holds `coming_back`.
+    pub(crate) fn bring_login(&self, twin: Twin) -> Outcome<(), Missed> {
+        let (to, host) = (To::Application(twin.application), host_of(twin.application));
+        let (there, login) = {
+            let state = locked(&self.state);
+            if state.has_login(twin.application) {
+                return Ok(());
+            }
+            (state.login_in(twin.application), state.login.clone())
+        };
+        if there.is_some_and(|there| login.as_ref().is_none_or(|login| there < login.began_as)) {
+            self.ask(to, &request("C_Logout", vec![twin.handle], 0))?;
+            locked(&self.state).logins_at[host] = None;
+        }
+        let Some(login) = login else { return Ok(()) };
         let code = match &login.secret {
             None => CKR_USER_NOT_LOGGED_IN,
             Some(secret) => {
                 let secret = Given { address: PLACE, length: secret.len(), content: Some(secret) };
-                let words = vec![twin.handle, login.user_type];
-                let again = Request { name: LOG_IN_AGAIN, words, memory: vec![secret], number: None };
-                self.ask(Some(twin.application), &again)?.1
+                self.ask(to, &Request::new(LOG_IN_AGAIN, vec![twin.handle, login.user_type], vec![secret]))?.1
             }
         };
         let mut state = locked(&self.state);
-        match (&mut state.login, code) {
-            (Some(login), CKR_OK | CKR_USER_ALREADY_LOGGED_IN) => login.application = twin.application,
-            (None, _) => {}
+        match code {
+            CKR_OK | CKR_USER_ALREADY_LOGGED_IN => {
+                state.logins_at[host] = Some((twin.application, login.number))
+            }
+            // The host does not know the user or their password yet.
+            CKR_PENDING if self.hosts.has_other(host) => {
+                self.hosts.give_up(twin.application, CATCHING_UP);
+                return Err(Missed::Ended);
+            }
             // The service is short of something, and may agree the next time.
-            (_, CKR_FUNCTION_FAILED | CKR_HOST_MEMORY | CKR_DEVICE_MEMORY | CKR_DEVICE_ERROR) => {
+            CKR_FUNCTION_FAILED | CKR_HOST_MEMORY | CKR_DEVICE_MEMORY | CKR_DEVICE_ERROR | CKR_PENDING => {
                 return Err(Missed::Absent(Error::of(code)));
             }
-            _ => state.end_login(true),
+            _ if state.login.as_ref().is_some_and(|now| now.number == login.number) => state.end_login(true),
+            _ => {}
         }
         Ok(())
+    }
+
+    /// Ends the login here, and at all hosts that have it.
+    fn log_out_everywhere(&self, is_lost: bool) {
+        locked(&self.state).end_login(is_lost);
+        let _others_wait = locked(&self.coming_back);
+        let applications = locked(&self.state).logins_at;
+        for (application, _) in applications.into_iter().flatten() {
+            let twin = {
+                let state = locked(&self.state);
+                let twins = state.sessions.values().flat_map(|session| &session.twins);
+                twins
+                    .chain(state.spare.iter().map(|(_, twin)| twin))
+                    .find(|twin| twin.application == application)
+                    .copied()
+            };
+            match twin {
+                // If this fails, the application has ended.
+                Some(twin) => drop(self.bring_login(twin)),
+                // The login ended there with the last session.
+                None => locked(&self.state).logins_at[host_of(application)] = None,
+            }
+        }
+        self.hosts.services().for_each(Service::forget_login);
     }
 
     /// C_Logout. Also succeeds while the service is away.
     pub fn log_out(&self, call: &mut Call<'_>, take: &dyn Fn(&[u8]) -> Result<CK_RV>) -> Result<CK_RV> {
         let was_in = locked(&self.state).login.is_some();
         let returned = self.call(call, take);
-        locked(&self.state).end_login(false);
-        self.service.forget_login();
+        if returned.is_ok() {
+            let mut state = locked(&self.state);
+            state.end_login(false);
+            state.logins_at[host_of(call.application)] = None;
+        }
+        self.log_out_everywhere(false);
         match returned {
             Ok(CKR_OK | CKR_USER_NOT_LOGGED_IN) | Err(Error::DeviceRemoved | Error::DeviceError)
                 if was_in =>
@@ -141,14 +198,15 @@ impl Slot {
         }
     }
 
-    /// Asks the service whether the program is still logged in, if it was. An officer may have ended that.
-    pub(crate) fn look_for_login(&self, session: Option<u64>) -> Result<()> {
+    /// Asks the service whether the program is still logged in, if it was. An officer may have ended that. `host`: the
+    /// one to ask.
+    pub(crate) fn look_for_login(&self, session: Option<u64>, host: Option<usize>) -> Result<()> {
         let Some(before) = locked(&self.state).login.as_ref().map(|login| login.number) else {
             return Ok(());
         };
         let info = request("C_GetSessionInfo", vec![0, PLACE], size_of::<CK_SESSION_INFO>());
         let mut call = Call::new(info, session, None);
-        call.keeps_answer = true;
+        (call.keeps_answer, call.host) = (true, host);
         if self.call(&mut call, &|answer| Ok(protocol::answered(answer)?.0))? != CKR_OK {
             return Ok(());
         }
@@ -162,8 +220,9 @@ impl Slot {
         // Another thread may have logged in meanwhile.
         if is_public && state.login.as_ref().is_some_and(|login| login.number == before) {
             state.end_login(true);
+            state.logins_at[host_of(call.application)] = None;
             drop(state);
-            self.service.forget_login();
+            self.log_out_everywhere(true);
         }
         Ok(())
     }

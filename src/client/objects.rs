@@ -1,9 +1,11 @@
 //! Session objects that a program has back after its service ended: those without a secret, and copies. Programs put public keys
 //! there to verify with them.
 
-use crate::connection::Missed;
+use crate::connection::{Missed, host_of};
+use crate::error::Error;
+use crate::hosts::To;
 use crate::lock::locked;
-use crate::protocol::{self, Writer};
+use crate::protocol::{self, Request, Writer};
 use crate::sessions::Twin;
 use crate::slot::{Slot, State};
 use cryptoki_sys::*;
@@ -14,8 +16,11 @@ use std::result::Result as Outcome;
 const MOST: usize = 256;
 const LONGEST: usize = 16 << 10;
 
-/// The bit in the handles of records, which need no help.
-const OF_RECORD: u64 = 1 << 62;
+/// Whether this is the handle of a session object. Handles of records have a bit of their own, and are the same at all hosts.
+pub fn is_of_session(handle: u64) -> bool {
+    const OF_RECORD: u64 = 1 << 62;
+    handle != CK_INVALID_HANDLE && handle & OF_RECORD == 0
+}
 
 /// A session object, with the call that made it. The call has a number, from which the handle follows.
 #[derive(Clone)]
@@ -37,14 +42,29 @@ fn handle(answer: &[u8]) -> Option<u64> {
 impl SessionObject {
     /// What a call made for a session, if that is a session object.
     pub fn of(session: u64, is_of_login: bool, message: &[u8], answer: &[u8]) -> Option<SessionObject> {
-        let handle = handle(answer).filter(|handle| handle & OF_RECORD == 0 && message.len() <= LONGEST)?;
+        let handle = handle(answer).filter(|handle| is_of_session(*handle) && message.len() <= LONGEST)?;
         Some(SessionObject { session, is_of_login, handle, message: message.to_vec() })
     }
 }
 
 impl State {
-    /// Follows a call that succeeded. `made`: the session object that it made.
-    pub(crate) fn follow_objects(&mut self, name: &str, words: &[u64], made: Option<SessionObject>) {
+    /// Whether this application has the objects that it should have.
+    pub(crate) fn has_objects(&self, application: u64) -> bool {
+        let is_home = self.home.is_none_or(|home| home == host_of(application));
+        self.objects.is_empty() || !is_home || self.has_objects_in == application
+    }
+
+    /// Follows a call that succeeded in this application. `made`: the session object that it made.
+    pub(crate) fn follow_objects(
+        &mut self,
+        application: u64,
+        request: &Request<'_>,
+        made: Option<SessionObject>,
+    ) {
+        let (name, words) = (request.name, &request.words);
+        if made.is_some() && self.objects.is_empty() {
+            self.has_objects_in = application;
+        }
         if matches!(name, "C_DestroyObject" | "C_SetAttributeValue") {
             // One that was altered is another one than its call makes.
             self.objects.retain(|object| words.get(1) != Some(&object.handle));
@@ -54,24 +74,25 @@ impl State {
 }
 
 impl Slot {
-    /// Makes the objects of all sessions again, if that was not done at this application.
+    /// Makes the objects of all sessions again, if this application should have them. The caller holds `coming_back`.
     pub(crate) fn make_all_again(&self, application: u64) -> Outcome<(), Missed> {
         let sessions: BTreeSet<u64> = {
-            let mut state = locked(&self.state);
-            if std::mem::replace(&mut state.has_objects_in, application) == application {
+            let state = locked(&self.state);
+            if state.has_objects(application) {
                 return Ok(());
             }
             state.objects.iter().map(|object| object.session).collect()
         };
         for number in sessions {
-            let flags = locked(&self.state).sessions.get(&number).map(|session| session.flags);
-            let Some(flags) = flags else { continue };
-            let twin = self.open(flags)?;
-            if let Some(session) = locked(&self.state).sessions.get_mut(&number) {
-                session.twin = Some(twin);
+            match self.twin_at(number, host_of(application)) {
+                Ok(twin) if twin.application == application => self.make_again(number, twin)?,
+                Ok(_) => return Err(Missed::Ended),
+                // Another thread closed the session.
+                Err(Missed::Refused(Error::SessionHandleInvalid)) => {}
+                Err(missed) => return Err(missed),
             }
-            self.make_again(number, twin)?;
         }
+        locked(&self.state).has_objects_in = application;
         Ok(())
     }
 
@@ -85,7 +106,7 @@ impl Slot {
         let mut lost = Vec::new();
         let mut expected = own.iter().map(|object| object.handle);
         let written = (messages.written(), own.len());
-        self.service.call(Some(twin.application), Default::default(), written, |answer| {
+        self.hosts.call(To::Application(twin.application), Default::default(), written, |answer| {
             let expected = expected.next();
             if answer.ok().and_then(handle) != expected {
                 lost.extend(expected);

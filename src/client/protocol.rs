@@ -1,5 +1,4 @@
-//! How calls and their results are written. Client and service are on one host, so numbers are little-endian and as wide
-//! as there.
+//! How calls and their results are written. Numbers are little-endian, and C structures are those of 64-bit Linux.
 //!
 //! A connection begins with the byte [`VERSION`] from each side, where p11-kit's clients and servers send smaller ones. A
 //! service answers a newer client with its own version, and both speak that.
@@ -12,6 +11,9 @@
 //! So that programs outlive their service, there are two requests that are no C functions, [`KEEP_LOGIN`] and
 //! [`LOG_IN_AGAIN`], and a call may have a number ([`NUMBER`]). An earlier service answers the requests with
 //! CKR_FUNCTION_NOT_SUPPORTED, and overlooks numbers.
+//!
+//! Between hosts the same messages go through TLS. There, a notice may come before an answer ([`CHANGED`]), and a client may ask
+//! a host to [`CATCH_UP`].
 
 use crate::RoomFor;
 use crate::error::{Error, Result};
@@ -47,18 +49,34 @@ pub fn check(answered: u8) -> std::result::Result<(), &'static str> {
     }
 }
 
-/// Asks for a secret that brings the login of a session's slot back at another application, and after the service ended. It is
-/// good until the last process closes this connection.
+/// Asks for a secret that brings the login of a session's slot back at another application, and after the service ended. At a
+/// socket it is good until the last process closes this connection. Between hosts it is a ticket, which all of them take.
 pub const KEEP_LOGIN: &str = "keep login";
 
-/// Brings that login back. Its arguments are a session and the user's type (CKU_), and its memory is the secret.
+/// Brings that login back. Its arguments are a session and the user's type (CKU_), and its memory is the secret. A host
+/// answers CKR_PENDING if it is behind the one that gave the secret.
 pub const LOG_IN_AGAIN: &str = "log in again";
+
+/// What a notice has in the place of a return value. Marks follow: they name what the call changed in the token.
+pub const CHANGED: [u8; 8] = [0xff; 8];
+
+/// The most bytes of marks in one notice.
+pub const MOST_MARKS: usize = 1024;
+
+/// Asks a host to wait until it has what other hosts changed. Its argument is the slot, and its memory has the marks. The
+/// answer is CKR_PENDING if the host does not get it in time.
+pub const CATCH_UP: &str = "catch up";
+
+/// How long a host waits for what another one changed.
+pub const CATCHING_UP: std::time::Duration = std::time::Duration::from_secs(2);
 
 /// A number for one call that makes objects. A call that is made again with the same number makes nothing twice.
 pub type Number = [u8; 16];
 
 /// A call's number is written as its last memory, at this address, which no memory has.
 const NUMBER: u64 = u64::MAX - 15;
+/// The address instead, if the call went to another host before.
+const NUMBER_SENT_ELSEWHERE: u64 = u64::MAX - 31;
 
 /// An application: its number, and a secret that lets further connections join it.
 pub type Application = [u8; 24];
@@ -78,6 +96,8 @@ pub struct Request<'a> {
     pub words: Vec<u64>,
     pub memory: Vec<Given<'a>>,
     pub number: Option<Number>,
+    /// Another host got this number and did not answer. This one makes nothing for the token under it.
+    pub was_sent_elsewhere: bool,
 }
 
 /// Messages that are being written, one behind the other. The heap wipes them, as all memory that is freed.
@@ -136,6 +156,12 @@ impl Writer {
         let (_, last) = self.bytes.split_at_mut(self.last);
         let length = (last.len() - HEAD) as u32;
         last[..HEAD].copy_from_slice(&length.to_le_bytes());
+    }
+
+    /// Puts a message before the one that ended last.
+    pub fn put_before_last(&mut self, message: &[u8]) {
+        self.bytes(message);
+        self.bytes[self.last..].rotate_right(HEAD + message.len());
     }
 
     /// All messages.
@@ -250,6 +276,11 @@ impl<'a> Reader<'a> {
 }
 
 impl<'a> Request<'a> {
+    /// A call without a number.
+    pub fn new(name: &'a str, words: Vec<u64>, memory: Vec<Given<'a>>) -> Request<'a> {
+        Request { name, words, memory, number: None, was_sent_elsewhere: false }
+    }
+
     /// How many bytes of memory the function reads.
     pub fn content(&self) -> usize {
         self.memory.iter().filter_map(|one| one.content).map(<[u8]>::len).sum()
@@ -267,8 +298,8 @@ impl<'a> Request<'a> {
         to.count(self.words.len());
         self.words.iter().for_each(|word| to.word(*word));
         let number = self.number.as_ref();
-        let number =
-            number.map(|number| Given { address: NUMBER, length: number.len(), content: Some(number) });
+        let address = if self.was_sent_elsewhere { NUMBER_SENT_ELSEWHERE } else { NUMBER };
+        let number = number.map(|number| Given { address, length: number.len(), content: Some(number) });
         to.count(self.memory.len() + usize::from(number.is_some()));
         self.memory.iter().chain(&number).for_each(|one| to.memory(*one));
         to.end();
@@ -280,10 +311,11 @@ impl<'a> Request<'a> {
         let name = std::str::from_utf8(reader.bytes()?).map_err(|_| Error::DataInvalid)?;
         let words = reader.list(8, Reader::word)?;
         let mut memory = reader.list(13, Reader::given)?;
-        let last = memory.pop_if(|last| last.address == NUMBER);
+        let last = memory.pop_if(|last| [NUMBER, NUMBER_SENT_ELSEWHERE].contains(&last.address));
+        let was_sent_elsewhere = last.is_some_and(|last| last.address == NUMBER_SENT_ELSEWHERE);
         let number = last.and_then(|last| last.content?.try_into().ok());
         if reader.0.is_empty() {
-            Ok(Request { name, words, memory, number })
+            Ok(Request { name, words, memory, number, was_sent_elsewhere })
         } else {
             Err(Error::DataInvalid)
         }
@@ -327,8 +359,7 @@ mod tests {
         let read = Given { address: 0x1000, length: 3, content: Some(&[1, 2, 3]) };
         let room = Given { address: 0x2000, length: 64, content: None };
         let mut call = Writer::default();
-        Request { name: "C_Sign", words: vec![7, 0x1000], memory: vec![read, room], number: None }
-            .write(&mut call);
+        Request::new("C_Sign", vec![7, 0x1000], vec![read, room]).write(&mut call);
         call.written().to_vec()
     }
 

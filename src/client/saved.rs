@@ -2,7 +2,7 @@
 //! at one service only, so the client keeps the calls that led to it.
 
 use crate::error::{Error, Result};
-use crate::journal::{Journal, said};
+use crate::journal::{Journal, fingerprint};
 use crate::lock::locked;
 use crate::protocol;
 use crate::slot::{Call, Slot};
@@ -13,9 +13,12 @@ const MOST: usize = 16;
 
 #[derive(Clone)]
 pub struct SavedOperation {
-    /// What the state says, as [`said`] has it.
+    /// The state's [`fingerprint`].
     state: u64,
-    calls: (CK_FLAGS, Journal),
+    /// The place of the host that made it.
+    host: usize,
+    /// `None`: they were too long.
+    calls: Option<(CK_FLAGS, Journal)>,
 }
 
 impl Slot {
@@ -28,13 +31,13 @@ impl Slot {
         let written = pieces.iter().find(|(address, _)| *address == room && room != 0);
         let mut state = locked(&self.state);
         let session = call.session.and_then(|number| state.sessions.get(&number));
-        if let (CKR_OK, Some((_, written)), Some(calls)) =
-            (code, written, session.and_then(|session| session.save()))
+        if let (CKR_OK, Some((_, written)), Some((host, calls))) =
+            (code, written, session.map(|session| (session.host, session.save())))
         {
             if state.saved.len() >= MOST {
                 state.saved.pop_front();
             }
-            state.saved.push_back(SavedOperation { state: said(written), calls });
+            state.saved.push_back(SavedOperation { state: fingerprint(written), host, calls });
         }
         Ok(code)
     }
@@ -42,13 +45,13 @@ impl Slot {
     /// C_SetOperationState. A state of a service that ended is restored with its calls.
     pub fn restore(&self, call: &mut Call<'_>, take: &dyn Fn(&[u8]) -> Result<CK_RV>) -> Result<CK_RV> {
         let number = call.session.ok_or(Error::SessionHandleInvalid)?;
-        let given = call.request.first_content().map(said);
+        let given = call.request.first_content().map(fingerprint);
+        let saved = locked(&self.state).saved.iter().find(|saved| Some(saved.state) == given).cloned();
+        call.host = saved.as_ref().map(|saved| saved.host).filter(|host| !self.hosts.is_resting(*host));
         let code = self.call(call, take)?;
         let mut state = locked(&self.state);
-        let saved =
-            state.saved.iter().find(|saved| Some(saved.state) == given).map(|saved| saved.calls.clone());
         let session = state.sessions.get_mut(&number).ok_or(Error::SessionHandleInvalid)?;
-        match (code, saved) {
+        match (code, saved.and_then(|saved| saved.calls)) {
             (CKR_OK | CKR_SAVED_STATE_INVALID, Some(saved)) => {
                 session.restore(saved, code == CKR_OK);
                 Ok(CKR_OK)

@@ -5,6 +5,7 @@
 //! cannot be used any more, that next call says so.
 
 use crate::calls::{Function, Step, asks_length};
+use crate::connection::host_of;
 use crate::error::{Error, Result};
 use crate::journal::Journal;
 use cryptoki_sys::*;
@@ -35,8 +36,14 @@ pub struct Twin {
 pub struct Session {
     /// The flags of C_OpenSession.
     pub flags: CK_FLAGS,
-    /// `None` until a call needs one, also after the service ended.
-    pub twin: Option<Twin>,
+    /// One at each host where a call needed one.
+    pub twins: Vec<Twin>,
+    /// The place of the host where its operations run.
+    pub host: usize,
+    /// An operation failed, and may wait at this host all the same: for its key's PIN, for instance.
+    may_wait: bool,
+    /// Why an operation could not go on at another service. Its next call returns this.
+    lost: Option<Error>,
     /// The last beginning that went well.
     last: Option<Beginning>,
     /// The operations that run, or may, as flags of C_SessionCancel.
@@ -63,7 +70,10 @@ impl Session {
     pub fn new(flags: CK_FLAGS, twin: Option<Twin>) -> Session {
         Session {
             flags,
-            twin,
+            twins: twin.into_iter().collect(),
+            host: twin.map_or(0, |twin| host_of(twin.application)),
+            may_wait: false,
+            lost: None,
             last: None,
             active: 0,
             journal: Journal::default(),
@@ -99,20 +109,53 @@ impl Session {
     /// Keeps a call for the next one.
     pub fn put_off(&mut self, function: Function, message: &[u8]) {
         if let Some((operation, Step::Begins)) = function.step {
-            self.active = operation;
+            (self.active, self.lost) = (operation, None);
         }
         self.journal.add(message, None);
     }
 
-    /// The service ended. The error is what a call of an operation returns that cannot go on.
-    pub fn lose_twin(&mut self) -> Result<()> {
-        self.twin = None;
-        if self.journal.begin_again() && !self.is_confirmed || self.active == 0 {
-            return Ok(());
+    pub fn twin(&self, host: usize) -> Option<Twin> {
+        self.twins.iter().find(|twin| host_of(twin.application) == host).copied()
+    }
+
+    /// Forgets the twins whose applications have ended.
+    pub fn drop_twins(&mut self, has_ended: impl Fn(u64) -> bool) {
+        let had_own = self.twin(self.host).is_some();
+        self.twins.retain(|twin| !has_ended(twin.application));
+        if had_own && self.twin(self.host).is_none() {
+            self.leave_host();
         }
-        let error = if self.is_confirmed { Error::UserNotLoggedIn } else { Error::DeviceError };
+    }
+
+    /// The host that has this session's operations, if one has.
+    pub fn bound_to(&self) -> Option<usize> {
+        (self.active != 0 && self.journal.is_known() || self.may_wait).then_some(self.host)
+    }
+
+    /// From now on, the operations run at this host. Returns the twin in which they must be ended, if there is one.
+    pub fn move_to(&mut self, host: usize) -> Option<Twin> {
+        let left = self.bound_to().filter(|before| *before != host);
+        if left.is_some() {
+            self.leave_host();
+        }
+        self.host = host;
+        self.twin(left?)
+    }
+
+    /// The operations begin again with the next call, or cannot go on.
+    fn leave_host(&mut self) {
+        self.may_wait = false;
+        if self.journal.begin_again() && !self.is_confirmed || self.active == 0 {
+            return;
+        }
+        self.lost = Some(if self.is_confirmed { Error::UserNotLoggedIn } else { Error::DeviceError });
         self.end_operations(!0);
-        Err(error)
+    }
+
+    /// Fails once, for the next call of an operation that could not go on.
+    pub fn goes_on(&mut self, function: Function) -> Result<()> {
+        let Some((_, step)) = function.step else { return Ok(()) };
+        self.lost.take().filter(|_| step != Step::Begins).map_or(Ok(()), Err)
     }
 
     pub fn end_operations(&mut self, which: CK_FLAGS) {
@@ -137,7 +180,7 @@ impl Session {
             journal.is_all_sent();
         }
         (self.active, self.journal, self.gives_way) = (active, journal, true);
-        (self.is_in_doubt, self.is_used) = (true, true);
+        (self.is_in_doubt, self.is_used, self.lost) = (true, true, None);
     }
 
     /// Called before each call: it may end what was restored.
@@ -166,7 +209,7 @@ impl Session {
         (name, function): (&str, Function),
         words: &[u64],
         message: &[u8],
-        (code, said): (CK_RV, u64),
+        (code, answer): (CK_RV, u64),
     ) {
         let ended = match function.step {
             _ if code == CKR_BUFFER_TOO_SMALL => 0,
@@ -174,7 +217,7 @@ impl Session {
             Some((operation, Step::Begins)) if code == CKR_OK && words.get(1) == Some(&0) => operation,
             Some((operation, Step::Begins | Step::Continues)) if code == CKR_OK => {
                 self.active |= operation;
-                self.journal.add(message, Some(said));
+                self.journal.add(message, Some(answer));
                 0
             }
             // The standard ends an operation with its first error.
@@ -187,7 +230,7 @@ impl Session {
             // The others go on after what ended this one.
             match self.active {
                 0 => {}
-                _ if code == CKR_OK => self.journal.add(message, Some(said)),
+                _ if code == CKR_OK => self.journal.add(message, Some(answer)),
                 _ => self.journal.lose(),
             }
         }
@@ -198,7 +241,7 @@ impl Session {
             "C_SessionCancel" if code == CKR_OK => {
                 self.end_operations(words.get(1).copied().unwrap_or(!0));
                 if self.active != 0 {
-                    self.journal.add(message, Some(said));
+                    self.journal.add(message, Some(answer));
                 }
             }
             "C_SetOperationState" if code == CKR_OK => {
@@ -207,7 +250,11 @@ impl Session {
             }
             _ => self.is_used |= function.makes && code == CKR_OK,
         }
-        if code != CKR_OK && code != CKR_BUFFER_TOO_SMALL {
+        let has_failed = code != CKR_OK && code != CKR_BUFFER_TOO_SMALL;
+        if function.step.is_some() {
+            self.may_wait = has_failed;
+        }
+        if has_failed {
             self.last = None;
             // Of two operations, the error may have ended one.
             self.is_used |= function.step.is_some();

@@ -4,10 +4,13 @@
 //! the service from the first call that needs one, and gets another one after the service ended (`comeback`). A call without an
 //! answer is made again, if it may be.
 
+use crate::address::MOST_HOSTS;
 use crate::calls::Function;
+use crate::changes::Changes;
 use crate::comeback::request;
-use crate::connection::{Manner, Missed, Service};
+use crate::connection::{Manner, Missed};
 use crate::error::{Error, Result};
+use crate::hosts::{Hosts, To};
 use crate::journal;
 use crate::lock::locked;
 use crate::login::Login;
@@ -26,7 +29,7 @@ use std::sync::{Mutex, MutexGuard};
 pub struct Slot {
     pub config: RemoteSlot,
     room_for: RoomFor,
-    pub(crate) service: Service,
+    pub(crate) hosts: Hosts,
     pub(crate) state: Mutex<State>,
     /// Held while a session gets its twin, so that one thread brings back what all need.
     pub(crate) coming_back: Mutex<()>,
@@ -41,13 +44,18 @@ pub struct State {
     pub(crate) login: Option<Login>,
     /// How many logins the program had.
     pub(crate) logins: u64,
+    /// For each host: the application that has a login, and which of them.
+    pub(crate) logins_at: [Option<(u64, u64)>; MOST_HOSTS],
     /// The login ended, and the program has not logged in or out since. Without it, a key that is there looks destroyed.
     pub(crate) has_lost_login: bool,
     pub(crate) objects: Vec<SessionObject>,
-    /// Operations that C_GetOperationState saved, the newest last.
-    pub(crate) saved: VecDeque<SavedOperation>,
     /// The application that has them.
     pub(crate) has_objects_in: u64,
+    /// The place of the host for session objects (`routes`). `None` while there is no choice to make.
+    pub(crate) home: Option<usize>,
+    pub(crate) changes: Changes,
+    /// Operations that C_GetOperationState saved, the newest last.
+    pub(crate) saved: VecDeque<SavedOperation>,
     /// Whether there was a service when the program looked for one first.
     pub(crate) began_with_service: Option<bool>,
 }
@@ -61,6 +69,12 @@ pub struct Call<'a> {
     pub beginning: Option<Beginning>,
     /// It makes an object without a secret.
     pub is_open: bool,
+    /// One of its arguments is a session object.
+    pub names_session_object: bool,
+    /// The place of the host that should get it, as long as that answers.
+    pub(crate) host: Option<usize>,
+    /// The application that answered it.
+    pub(crate) application: u64,
     /// Its whole answer, if `keeps_answer`.
     pub(crate) answer: Vec<u8>,
     pub(crate) keeps_answer: bool,
@@ -77,6 +91,9 @@ impl<'a> Call<'a> {
             session,
             beginning,
             is_open: false,
+            names_session_object: false,
+            host: None,
+            application: 0,
             answer: Vec::new(),
             keeps_answer: false,
             also: Vec::new(),
@@ -87,29 +104,31 @@ impl<'a> Call<'a> {
 
 impl Slot {
     pub fn new(config: RemoteSlot, room_for: RoomFor) -> Slot {
-        let service = Service::new(config.clone(), room_for, false);
-        let (state, coming_back) = (Mutex::default(), Mutex::default());
-        Slot { config, room_for, service, state, coming_back, numbers: Numbers::default() }
+        Slot::with(Hosts::new(config.clone(), room_for), config, room_for, State::default())
+    }
+
+    fn with(hosts: Hosts, config: RemoteSlot, room_for: RoomFor, state: State) -> Slot {
+        let (state, coming_back) = (Mutex::new(state), Mutex::default());
+        Slot { config, room_for, hosts, state, coming_back, numbers: Numbers::default() }
     }
 
     /// What a forked child has of its parent's slot: the sessions and the login, with connections of its own.
     pub fn for_child(&self) -> Slot {
-        let parent = locked(&self.state);
+        let (parent, hosts) = (locked(&self.state), self.hosts.for_child());
         let sessions = parent.sessions.iter().map(|(number, session)| (*number, session.for_child()));
         let state = State {
             sessions: sessions.collect(),
-            login: parent.login.as_ref().map(Login::for_child),
+            login: parent.login.clone(),
             logins: parent.logins,
             has_lost_login: parent.has_lost_login,
             objects: parent.objects.clone(),
+            home: hosts.in_order().next(),
+            changes: parent.changes.clone(),
             saved: parent.saved.clone(),
             began_with_service: parent.began_with_service,
             ..State::default()
         };
-        let mut slot = Slot::new(self.config.clone(), self.room_for);
-        slot.service = Service::new(self.config.clone(), self.room_for, self.service.was_there());
-        slot.state = Mutex::new(state);
-        slot
+        Slot::with(hosts, self.config.clone(), self.room_for, state)
     }
 
     /// Held during a fork, so that the child finds the sessions complete and unlocked.
@@ -119,9 +138,10 @@ impl Slot {
 
     /// Tells if the token is there. It stays there while its service is restarted.
     pub fn is_present(&self) -> bool {
-        let is_there = self.service.is_there();
+        // Programs ask often, and a host that is away would keep them waiting each time.
+        let is_there = self.config.is_at_hosts() && self.hosts.is_expected() || self.hosts.is_there();
         locked(&self.state).began_with_service.get_or_insert(is_there);
-        is_there || self.service.is_expected()
+        is_there || self.hosts.is_expected()
     }
 
     /// Whether programs should look for the token again: it was not there when this one began. NSS and Java look again only if
@@ -134,7 +154,7 @@ impl Slot {
     pub fn forget(&self) {
         let mut last = Writer::default();
         request("C_CloseAllSessions", vec![self.config.theirs], 0).write(&mut last);
-        self.service.forget(last.written());
+        self.hosts.services().for_each(|service| service.forget(last.written()));
         self.wipe();
     }
 
@@ -165,53 +185,56 @@ impl Slot {
         call.request.number = if function.makes { self.numbers.next() } else { None };
         let has_session = call.session.is_some();
         let away = |error| if has_session { Error::DeviceRemoved } else { error };
-        let (mut tries, mut is_repeated) = (Tries::new(&self.service), false);
+        // The hosts that may have carried it out, and those that take no changes.
+        let (mut cut, mut refused) = (Vec::new(), Vec::new());
+        let mut tries = Tries::new(&self.hosts);
         loop {
-            match self.attempt(call, take) {
+            if self.put_off(call)? {
+                return Ok(CKR_OK);
+            }
+            let host = self.route(call)?;
+            call.request.was_sent_elsewhere = cut.iter().any(|other| *other != host);
+            let attempted = self.attempt(call, host, take);
+            call.host = None;
+            // A program that starts while a host dies should log in all the same. A wrong PIN may then count twice.
+            let may_log_in = || is_login(call) && cut.is_empty() && self.hosts.has_other(host);
+            match attempted {
                 // The service did it before it ended.
-                Ok(CKR_OBJECT_HANDLE_INVALID) if is_repeated && name == "C_DestroyObject" => {
+                Ok(CKR_OBJECT_HANDLE_INVALID) if !cut.is_empty() && name == "C_DestroyObject" => {
                     return Ok(CKR_OK);
+                }
+                Ok(CKR_TOKEN_WRITE_PROTECTED) => {
+                    refused.push(host);
+                    call.host = self.detour(call, &refused);
+                    if call.host.is_none() {
+                        return Ok(CKR_TOKEN_WRITE_PROTECTED);
+                    }
                 }
                 Ok(code) => return Ok(code),
                 Err(Missed::Refused(error)) => return Err(error),
-                Err(Missed::Cut(error)) if !function.may_repeat => {
+                Err(Missed::Cut(error)) if !function.may_repeat && !may_log_in() => {
                     let why = format_args!("{name} may have been carried out: {}", error.name()).to_string();
                     return Err(Error::DeviceError.because(why));
                 }
                 Err(Missed::Absent(error) | Missed::Cut(error)) if !tries.wait() => return Err(away(error)),
                 Err(Missed::Ended) if !tries.wait() => return Err(Error::DeviceRemoved),
                 Err(Missed::Ended | Missed::Absent(_)) => {}
-                Err(Missed::Cut(_)) => is_repeated = true,
+                Err(Missed::Cut(_)) => cut.push(host),
             }
         }
     }
 
-    /// Makes a call once.
-    fn attempt(&self, call: &mut Call<'_>, take: &dyn Fn(&[u8]) -> Result<CK_RV>) -> Outcome<CK_RV, Missed> {
-        let (mut messages, mut waiting, mut application) = (Writer::default(), 0, None);
+    /// Makes a call once, at the host with this place.
+    fn attempt(
+        &self,
+        call: &mut Call<'_>,
+        host: usize,
+        take: &dyn Fn(&[u8]) -> Result<CK_RV>,
+    ) -> Outcome<CK_RV, Missed> {
+        let _busy = self.hosts.busy(host);
+        let mut messages = Writer::default();
         messages.reserve(call.request.content(), self.room_for)?;
-        call.request.words[0] = self.config.theirs;
-        if let Some(number) = call.session {
-            if self.put_off(call, number)? {
-                return Ok(CKR_OK);
-            }
-            // What is cut here is not the call itself.
-            let twin = self.twin(number, call).map_err(|missed| match missed {
-                Missed::Cut(error) => Missed::Absent(error),
-                missed => missed,
-            })?;
-            let mut state = locked(&self.state);
-            let has_lost_login = state.has_lost_login;
-            let session = state.sessions.get_mut(&number).ok_or(Error::SessionHandleInvalid)?;
-            if has_lost_login && (call.function.may_need_login || session.begins_with_key()) {
-                session.end_operations(!0);
-                return Err(Missed::Refused(Error::UserNotLoggedIn));
-            }
-            let (unsent, count) = session.journal.unsent();
-            messages.messages(unsent);
-            messages.address(twin.handle);
-            (waiting, application, call.request.words[0]) = (count, Some(twin.application), twin.handle);
-        }
+        let (to, waiting) = self.address(call, host, &mut messages)?;
         let begin = messages.written().len();
         call.request.write(&mut messages);
         let end = messages.written().len();
@@ -220,20 +243,23 @@ impl Slot {
             request.write(&mut messages);
         }
         let manner = Manner {
-            once: !call.function.may_repeat || call.request.name == "C_DestroyObject",
+            once: !call.function.may_repeat
+                || call.request.name == "C_DestroyObject"
+                || call.function.makes && self.hosts.count() > 1,
             keeps_login: call.also.first().is_some_and(|also| also.name == KEEP_LOGIN),
+            ..Manner::default()
         };
-        let (mut code, mut answers, mut said, mut has_failed) = (CKR_OK, 0, 0, false);
+        let (mut code, mut answers, mut fingerprint, mut has_failed) = (CKR_OK, 0, 0, false);
         let keeps_answer = call.keeps_answer || call.is_open;
         let (count, others, whole) = (waiting + 1 + call.also.len(), &mut call.answers, &mut call.answer);
         others.clear();
-        let application = self.service.call(application, manner, (messages.written(), count), |answer| {
+        let answered = self.hosts.call(to, manner, (messages.written(), count), |answer| {
             answers += 1;
             let own = match answer {
                 Err(error) => error.code(),
                 Ok(answer) if answers <= waiting => self.take_waiting(call.session, answer)?,
                 Ok(answer) if answers == waiting + 1 => {
-                    said = journal::said(answer);
+                    fingerprint = journal::fingerprint(answer);
                     if keeps_answer {
                         *whole = answer.to_vec();
                     }
@@ -249,27 +275,67 @@ impl Slot {
             has_failed |= answers <= waiting && own != CKR_OK;
             Ok(())
         })?;
+        call.application = answered.application;
+        if !answered.changed.is_empty() {
+            locked(&self.state).changes.add(host, answered.changed);
+        }
         if code == CKR_HOST_MEMORY && call.request.content() > 0 {
             // The service may have thrown away a message that was too long, but an error ends an operation. Without its
             // memory, the call fails there before it does anything else.
             let mut again = Writer::default();
             call.request.memory.clear();
             call.request.write(&mut again);
-            let _ = self.service.call(Some(application), Manner::default(), (again.written(), 1), |_| Ok(()));
+            let _ = self.hosts.call(
+                To::Application(call.application),
+                Manner::default(),
+                (again.written(), 1),
+                |_| Ok(()),
+            );
         }
-        self.follow(call, &messages.written()[begin..end], (code, said), has_failed);
+        self.follow(call, &messages.written()[begin..end], (code, fingerprint), has_failed);
         if code == CKR_USER_NOT_LOGGED_IN {
-            let _ = self.look_for_login(call.session);
+            let _ = self.look_for_login(call.session, Some(host));
         }
         Ok(code)
     }
 
+    /// Puts in a call's first argument, and writes the calls that wait for it. Returns where they go, and how many waited.
+    fn address(
+        &self,
+        call: &mut Call<'_>,
+        host: usize,
+        messages: &mut Writer,
+    ) -> Outcome<(To, usize), Missed> {
+        call.request.words[0] = self.config.theirs;
+        let Some(number) = call.session else { return Ok((To::Host(host), 0)) };
+        // What is cut here is not the call itself.
+        let twin = self.twin(number, host).map_err(|missed| match missed {
+            Missed::Cut(error) => Missed::Absent(error),
+            missed => missed,
+        })?;
+        let mut state = locked(&self.state);
+        let has_lost_login = state.has_lost_login;
+        let session = state.sessions.get_mut(&number).ok_or(Error::SessionHandleInvalid)?;
+        session.goes_on(call.function)?;
+        if has_lost_login && (call.function.may_need_login || session.begins_with_key()) {
+            session.end_operations(!0);
+            return Err(Missed::Refused(Error::UserNotLoggedIn));
+        }
+        let (unsent, waiting) = if session.host == host { session.journal.unsent() } else { (&[][..], 0) };
+        messages.messages(unsent);
+        messages.address(twin.handle);
+        call.request.words[0] = twin.handle;
+        Ok((To::Application(twin.application), waiting))
+    }
+
     /// Keeps a call for the next one, if the service will accept it. Returns whether it did.
-    fn put_off(&self, call: &Call<'_>, number: u64) -> Result<bool> {
+    fn put_off(&self, call: &Call<'_>) -> Result<bool> {
+        let Some(number) = call.session else { return Ok(false) };
         let (name, words, given) = (call.request.name, &call.request.words, call.request.content());
         let mut state = locked(&self.state);
         let session = state.sessions.get_mut(&number).ok_or(Error::SessionHandleInvalid)?;
         session.hear_of(call.function);
+        session.journal.needs_home |= call.names_session_object && call.function.step.is_some();
         let is_known = call.beginning.as_ref().is_some_and(|beginning| session.knows(beginning));
         if !is_known && !session.can_wait(name, call.function, words, given)
             || !session.journal.has_room(given)
@@ -293,7 +359,7 @@ impl Slot {
         if !results.is_empty() && !session.journal.is_repeated() {
             return Err(Error::DataInvalid);
         }
-        let is_same = session.journal.take(journal::said(answer));
+        let is_same = session.journal.take(journal::fingerprint(answer));
         Ok(if code == CKR_OK && !is_same { CKR_DEVICE_ERROR } else { code })
     }
 
@@ -306,7 +372,7 @@ impl Slot {
             let is_of_login = state.login.is_some();
             let made =
                 session.and_then(|session| SessionObject::of(session, is_of_login, message, &call.answer));
-            state.follow_objects(name, words, made);
+            state.follow_objects(call.application, &call.request, made);
         }
         doubt(call.function, &mut state.sessions);
         let Some(session) = call.session.and_then(|number| state.sessions.get_mut(&number)) else { return };
@@ -318,4 +384,9 @@ impl Slot {
             session.began(call.beginning.take().filter(|_| returned.0 == CKR_OK));
         }
     }
+}
+
+/// Whether a call logs a user in, and confirms no operation.
+fn is_login(call: &Call<'_>) -> bool {
+    matches!(call.request.name, "C_Login" | "C_LoginUser") && !call.function.is_of_operation
 }

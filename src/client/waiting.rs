@@ -6,8 +6,8 @@
 
 use rustix::io::Errno;
 use rustix::net::{RecvFlags, recv};
-use std::io::{Read, Result};
-use std::os::unix::net::UnixStream;
+use std::io::Result;
+use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
 /// How long a thread looks: about as long as it takes to sleep and to wake up.
@@ -24,6 +24,25 @@ pub struct Patience {
 }
 
 impl Patience {
+    /// Reads from a socket.
+    pub fn read(&mut self, socket: impl AsFd, to: &mut [u8]) -> Result<usize> {
+        if self.looks() {
+            let begun = Instant::now();
+            while begun.elapsed() < MOMENT {
+                match recv(&socket, &mut *to, RecvFlags::DONTWAIT) {
+                    Ok((length, _)) => {
+                        self.learn(true);
+                        return Ok(length);
+                    }
+                    Err(Errno::AGAIN | Errno::INTR) => std::hint::spin_loop(),
+                    Err(error) => return Err(error.into()),
+                }
+            }
+            self.learn(false);
+        }
+        Ok(recv(&socket, to, RecvFlags::empty())?.0)
+    }
+
     fn looks(&mut self) -> bool {
         let looks = self.pause == 0;
         self.pause = self.pause.saturating_sub(1);
@@ -40,35 +59,11 @@ impl Patience {
     }
 }
 
-/// A socket that is read with patience.
-pub struct Waiting<'a>(pub &'a UnixStream, pub &'a mut Patience);
-
-impl Read for Waiting<'_> {
-    fn read(&mut self, to: &mut [u8]) -> Result<usize> {
-        let Waiting(stream, patience) = self;
-        let mut stream: &UnixStream = stream;
-        if patience.looks() {
-            let begun = Instant::now();
-            while begun.elapsed() < MOMENT {
-                match recv(stream, &mut *to, RecvFlags::DONTWAIT) {
-                    Ok((length, _)) => {
-                        patience.learn(true);
-                        return Ok(length);
-                    }
-                    Err(Errno::AGAIN | Errno::INTR) => std::hint::spin_loop(),
-                    Err(error) => return Err(error.into()),
-                }
-            }
-            patience.learn(false);
-        }
-        stream.read(to)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use std::io::Write;
+    use std::os::unix::net::UnixStream;
 
     #[test]
     fn a_thread_looks_less_often_when_it_does_not_pay() {
@@ -93,13 +88,13 @@ mod tests {
         let (near, mut far) = UnixStream::pair().unwrap();
         let (mut patience, mut read) = (Patience::default(), [0; 8]);
         far.write_all(b"early").unwrap();
-        assert_eq!(Waiting(&near, &mut patience).read(&mut read).unwrap(), 5);
+        assert_eq!(patience.read(&near, &mut read).unwrap(), 5);
         let late = std::thread::spawn(move || {
             std::thread::sleep(100 * MOMENT);
             far.write_all(b"late").unwrap();
         });
-        assert_eq!(Waiting(&near, &mut patience).read(&mut read).unwrap(), 4);
+        assert_eq!(patience.read(&near, &mut read).unwrap(), 4);
         late.join().unwrap();
-        assert_eq!(Waiting(&near, &mut patience).read(&mut read).unwrap(), 0);
+        assert_eq!(patience.read(&near, &mut read).unwrap(), 0);
     }
 }

@@ -3,10 +3,10 @@
 use super::allow::FileAllow;
 use super::kms::FileKms;
 use super::place::{data_folder, located, variable};
-use super::service::{FileService, address};
+use super::service::{Addresses, FileService};
 use super::{
-    Checked, ClusterConfig, Config, Defaults, Durability, KdfCost, PassphraseSource, RemoteSlot, ResetPolicy,
-    SealConfig, SlotConfig,
+    Address, Checked, ClusterConfig, Config, Defaults, Durability, KdfCost, PassphraseSource, RemoteSlot,
+    ResetPolicy, SealConfig, SlotConfig,
 };
 use serde::Deserialize;
 use std::collections::BTreeSet;
@@ -45,7 +45,8 @@ impl Config {
     /// The configuration that a file in this folder contains.
     pub(super) fn from_file(file: File, folder: &Path) -> Checked<Config> {
         let (mut slots, mut remote) = (Vec::new(), Vec::new());
-        let given = if file.slot.is_empty() { vec![FileSlot::default()] } else { file.slot };
+        let has_usual_slot = file.slot.is_empty();
+        let given = if has_usual_slot { vec![FileSlot::default()] } else { file.slot };
         for (position, slot) in given.into_iter().enumerate() {
             match slot.remote(position, folder)? {
                 Some(slot) => remote.push(slot),
@@ -71,6 +72,7 @@ impl Config {
                 .map(|path| if path == Path::new("stderr") { path } else { located(folder, &path) }),
             log_level: file.log_level.unwrap_or(log::LevelFilter::Warn),
             slots,
+            has_usual_slot,
             remote,
             service: file.service.checked(folder)?,
             kms: file.kms.checked(folder)?,
@@ -83,9 +85,10 @@ impl Config {
 struct FileSlot {
     id: Option<u64>,
     path: Option<PathBuf>,
-    service: Option<String>,
+    service: Option<Addresses>,
     service_slot: Option<u64>,
     service_account: Option<String>,
+    service_identity: Option<PathBuf>,
     #[serde(default)]
     one_host_only: bool,
     default_user: Option<String>,
@@ -239,9 +242,9 @@ impl FileSlot {
     /// The slot, if its token is at a service. Everything else about the token is configured there.
     fn remote(&self, position: usize, folder: &Path) -> Checked<Option<RemoteSlot>> {
         let Some(service) = &self.service else {
-            return match (self.service_slot, &self.service_account) {
-                (None, None) => Ok(None),
-                _ => Err("service_slot and service_account need service".into()),
+            return match (self.service_slot, &self.service_account, &self.service_identity) {
+                (None, None, None) => Ok(None),
+                _ => Err("service_slot, service_account and service_identity need service".into()),
             };
         };
         let only = FileSlot {
@@ -249,16 +252,27 @@ impl FileSlot {
             service: self.service.clone(),
             service_slot: self.service_slot,
             service_account: self.service_account.clone(),
+            service_identity: self.service_identity.clone(),
             ..FileSlot::default()
         };
         if *self != only {
             return Err(
-                "a slot with service has no other options but id, service_slot and service_account".into()
+                "a slot with service has no other options but id and those that begin with service".into()
             );
+        }
+        let service = service.checked(folder)?;
+        match (&service[..], &self.service_identity, &self.service_account) {
+            ([Address::Unix(_)], None, _) | ([Address::Tls(_), ..], Some(_), None) => {}
+            ([Address::Unix(_)], ..) => return Err("service_identity is for hosts, not for a socket".into()),
+            (_, None, _) => {
+                return Err("hosts need service_identity, which `strongroom enroll` writes".into());
+            }
+            _ => return Err("service_account is for a socket, not for hosts".into()),
         }
         Ok(Some(RemoteSlot {
             id: within("slot id", self.id, position as u64, 0, i32::MAX as u64)?,
-            service: address(service, folder)?,
+            service,
+            identity: self.service_identity.as_ref().map(|file| located(folder, file)),
             account: self.service_account.clone(),
             theirs: within("service_slot", self.service_slot, 0, 0, i32::MAX as u64)?,
         }))

@@ -6,12 +6,15 @@ use super::place::located;
 use serde::Deserialize;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use strongroom_client::{Address, MOST_HOSTS};
 
 /// The service's socket, its clients and its limits.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServiceConfig {
     /// `socket`: where programs connect. Default `/run/strongroom/socket`.
     pub socket: PathBuf,
+    /// `listen`: the address and port at which clients on other machines connect. Absent: none.
+    pub listen: Option<SocketAddr>,
     /// `connections`: how many there may be at once, 1..=100000. Default 1000.
     pub connections: u32,
     /// `request_mib`: the longest request, in MiB, 1..=1024. Default 16.
@@ -24,7 +27,7 @@ pub struct ServiceConfig {
     /// `metrics`: the address at which the service serves its metrics (OpenMetrics). It must be a loopback address unless
     /// `metrics_from_network` is true. Absent: none.
     pub metrics: Option<SocketAddr>,
-    /// `[[service.client]]`: who may connect. None: whoever can open the socket.
+    /// `[[service.client]]`: who may connect to the socket. None: whoever can open the socket.
     pub clients: Vec<ClientConfig>,
 }
 
@@ -44,6 +47,7 @@ impl Default for ServiceConfig {
         let socket = "/run/strongroom/socket".into();
         ServiceConfig {
             socket,
+            listen: None,
             connections: 1000,
             request_mib: 16,
             memory_mib: None,
@@ -54,17 +58,50 @@ impl Default for ServiceConfig {
     }
 }
 
-/// The path in `unix:PATH`.
-pub(super) fn address(text: &str, folder: &Path) -> Checked<PathBuf> {
-    let path = text.strip_prefix("unix:").filter(|path| !path.is_empty());
-    path.map(|path| located(folder, Path::new(path)))
-        .ok_or_else(|| format!("service is {text:?}, it must be \"unix:\" and the path of a socket"))
+/// A slot's `service`, as it is written.
+#[derive(Clone, Deserialize, PartialEq)]
+#[serde(untagged, expecting = "an address, or a list of addresses")]
+pub(super) enum Addresses {
+    One(String),
+    Several(Vec<String>),
+}
+
+impl Addresses {
+    pub fn checked(&self, folder: &Path) -> Checked<Vec<Address>> {
+        let address = |text: &String| {
+            let address = match text.split_once(':') {
+                Some(("unix", path)) if !path.is_empty() => {
+                    Some(Address::Unix(located(folder, Path::new(path))))
+                }
+                Some(("tls", host)) => Address::tls(host),
+                _ => None,
+            };
+            address.ok_or_else(|| {
+                format!(
+                    "service is {text:?}, it must be \"unix:\" and the path of a socket, or \"tls:HOST:PORT\""
+                )
+            })
+        };
+        let all: Vec<Address> = match self {
+            Addresses::One(text) => vec![address(text)?],
+            Addresses::Several(texts) => texts.iter().map(address).collect::<Checked<_>>()?,
+        };
+        let are_hosts = all.iter().all(|address| matches!(address, Address::Tls(_)));
+        if !(1..=if are_hosts { MOST_HOSTS } else { 1 }).contains(&all.len()) {
+            return Err(format!("service names one socket, or 1 to {MOST_HOSTS} hosts"));
+        }
+        match all.iter().enumerate().find(|(place, address)| all[..*place].contains(address)) {
+            Some((_, twice)) => Err(format!("service names {twice} twice")),
+            None => Ok(all),
+        }
+    }
 }
 
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct FileService {
     socket: Option<PathBuf>,
+    listen: Option<SocketAddr>,
     connections: Option<u32>,
     request_mib: Option<u32>,
     memory_mib: Option<u32>,
@@ -84,6 +121,7 @@ impl FileService {
         };
         Ok(ServiceConfig {
             socket: self.socket.map_or(usual.socket, |socket| located(folder, &socket)),
+            listen: self.listen,
             connections: within("service.connections", self.connections, usual.connections, 1, 100_000)?,
             request_mib: within("service.request_mib", self.request_mib, usual.request_mib, 1, 1024)?,
             memory_mib: optional("service.memory_mib", self.memory_mib, 256, 1 << 20)?,

@@ -65,6 +65,12 @@ fn mistakes_are_named() {
         "[[slot]]\nreset_policy = 'quorum'\nreset_threshold = 1",
         "[service]\nmetrics = '10.0.0.1:9465'",
         "[[slot]]\nservice_account = 'strongroom'",
+        "[[slot]]\nservice = 'tls:a:1'",
+        "[[slot]]\nservice_identity = 'i'\nservice = []",
+        "[[slot]]\nservice_identity = 'i'\nservice = 'tls:a'",
+        "[[slot]]\nservice_identity = 'i'\nservice = 'unix:/s'",
+        "[[slot]]\nservice_identity = 'i'\nservice = ['tls:a:1', 'unix:/s']",
+        "[[slot]]\nservice_identity = 'i'\nservice = ['tls:a:1', 'tls:a:1']",
     ] {
         assert_eq!(parse(wrong).err(), Some(Error::ArgumentsBad), "{wrong}");
     }

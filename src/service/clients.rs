@@ -1,5 +1,6 @@
 //! Who is connected, and who may be.
 
+use super::callers::{Account, Caller, Enrolled};
 use super::numbers::{self, Counts, Group, Numbers};
 use super::share::{Share, Shares};
 use crate::audit::{Process, time};
@@ -8,18 +9,18 @@ use crate::session::Library;
 use parking_lot::{Condvar, Mutex};
 use std::collections::BTreeMap;
 use std::net::Shutdown;
-use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
+use strongroom_client::stream::Socket;
 
 /// How long the end of the service waits for calls that are under way.
 const LAST_CALLS: Duration = Duration::from_secs(5);
 
 struct Client {
-    uid: u32,
-    process: Process,
+    caller: Arc<Caller>,
+    is_of_the_house: bool,
     since: SystemTime,
-    stream: Arc<UnixStream>,
+    socket: Arc<Socket>,
     group: Group,
     counts: Arc<Counts>,
     /// Its sessions and logins. `None`: it has none yet.
@@ -40,9 +41,11 @@ struct Present {
 /// The clients of a service.
 pub struct Clients {
     most: usize,
+    /// How many connections one account may have. A quarter stays for others, if there are any.
+    share: usize,
     /// How long a client is logged in without giving the PIN again. `None`: as long as it runs.
     login_time: Option<Duration>,
-    /// The accounts that may connect, each with the users whom it may log in as. `None`: everybody, as anybody.
+    /// The accounts that may connect to the socket, each with the users whom it may log in as. `None`: everybody, as anybody.
     accounts: Option<Vec<(u32, Vec<String>)>>,
     present: Mutex<Present>,
     gone: Condvar,
@@ -52,8 +55,7 @@ pub struct Clients {
 pub struct Admitted<'a> {
     clients: &'a Clients,
     number: u64,
-    uid: u32,
-    users: &'a [String],
+    caller: Arc<Caller>,
     counts: Arc<Counts>,
     share: Arc<Share>,
 }
@@ -63,8 +65,11 @@ impl Clients {
     pub fn new(config: &ServiceConfig, accounts: &[u32]) -> Clients {
         let named = accounts.iter().zip(&config.clients);
         let accounts = named.map(|(uid, client)| (*uid, client.users.clone())).collect();
+        let (most, is_alone) =
+            (config.connections as usize, config.clients.len() == 1 && config.listen.is_none());
         Clients {
-            most: config.connections as usize,
+            most,
+            share: if is_alone { most } else { (most - most / 4).max(1) },
             login_time: config.login_hours.map(|hours| Duration::from_secs(3600 * u64::from(hours))),
             accounts: (!config.clients.is_empty()).then_some(accounts),
             present: Mutex::default(),
@@ -72,75 +77,74 @@ impl Clients {
         }
     }
 
-    /// Lets a client in, which this thread will answer. `None`, with the reason in the log, if its account may not connect
-    /// or there are too many.
-    pub fn admit(&self, uid: u32, process: &Process, stream: &Arc<UnixStream>) -> Option<Admitted<'_>> {
-        let who = format_args!("{} (process {}, account {uid})", process.program, process.pid).to_string();
+    /// The caller behind a process of this host. `None`, with the reason in the log, if its account may not connect.
+    pub fn on_this_host(&self, process: Process, uid: u32) -> Option<Caller> {
         let users = match &self.accounts {
-            None => &[][..],
-            Some(accounts) => match accounts.iter().find(|(account, _)| *account == uid) {
-                Some((_, users)) => &users[..],
-                None => {
-                    log::warn!("{who} may not connect: its account is in no [[service.client]]");
-                    self.present.lock().numbers(uid, process).1.refused += 1;
-                    return None;
-                }
-            },
+            None => Some(Vec::new()),
+            Some(accounts) => {
+                accounts.iter().find(|(account, _)| *account == uid).map(|(_, users)| users.clone())
+            }
         };
+        if users.is_none() {
+            log::warn!("{process} may not connect: its account {uid} is in no [[service.client]]");
+            self.present.lock().numbers(&Account::Unix(uid), &process).1.refused += 1;
+        }
+        Some(Caller::on_this_host(process, uid, users?))
+    }
+
+    /// Lets a caller in, which this thread will answer. `None`, with the reason in the log, if there are too many.
+    pub fn admit(&self, caller: Caller, socket: &Arc<Socket>) -> Option<Admitted<'_>> {
+        let caller = Arc::new(caller);
+        let Caller { account, process, .. } = &*caller;
+        let (is_of_the_house, counts) = (account.is_of_the_house(), Arc::new(Counts::of_this_thread()));
         let mut present = self.present.lock();
         if present.closed {
             return None;
         }
         // Root and the service's own account have places of their own, so that they can always look after it.
-        let is_of_the_house = is_of_the_house(uid);
-        let alike = present.clients.values().filter(|one| self::is_of_the_house(one.uid) == is_of_the_house);
-        let (all, own) = alike.fold((0, 0), |(all, own), one| (all + 1, own + usize::from(one.uid == uid)));
-        if all >= self.most || own >= self.share() && !is_of_the_house {
+        let alike = present.clients.values().filter(|one| one.is_of_the_house == is_of_the_house);
+        let (all, own) = alike
+            .fold((0, 0), |(all, own), one| (all + 1, own + usize::from(one.caller.account == *account)));
+        if all >= self.most || own >= self.share && !is_of_the_house {
             log::warn!(
-                "{who} was turned away: there are {all} connections already, and {own} of them are its account's"
+                "{process} was turned away: there are {all} connections already, and {own} of them are its account's"
             );
-            present.numbers(uid, process).1.refused += 1;
+            present.numbers(account, process).1.refused += 1;
             return None;
         }
         present.last += 1;
         let number = present.last;
-        let (group, numbers) = present.numbers(uid, process);
+        let (group, numbers) = present.numbers(account, process);
         numbers.accepted += 1;
-        let counts = Arc::new(Counts::of_this_thread());
         let client = Client {
-            uid,
-            process: process.clone(),
+            caller: Arc::clone(&caller),
+            is_of_the_house,
             since: SystemTime::now(),
-            stream: Arc::clone(stream),
+            socket: Arc::clone(socket),
             group,
             counts: Arc::clone(&counts),
             library: None,
         };
         present.clients.insert(number, client);
-        let share = if is_of_the_house { Arc::new(Share::of_the_house()) } else { present.shares.of(uid) };
+        let share =
+            if is_of_the_house { Arc::new(Share::of_the_house()) } else { present.shares.of(account) };
         share.take_memory();
-        Some(Admitted { clients: self, number, uid, users, counts, share })
+        Some(Admitted { clients: self, number, caller, counts, share })
     }
 
     pub fn login_time(&self) -> Option<Duration> {
         self.login_time
     }
 
-    /// How many connections one account may have. A quarter stays for others, if there are any.
-    fn share(&self) -> usize {
-        let is_alone = self.accounts.as_ref().is_some_and(|accounts| accounts.len() == 1);
-        if is_alone { self.most } else { (self.most - self.most / 4).max(1) }
-    }
-
     /// A line for each client: since when, its account, process and program, how many calls it made, and who is logged in,
     /// separated by tabs.
     pub fn list(&self) -> String {
         let line = |client: &Client| {
-            let (process, calls) = (&client.process, client.counts.calls());
+            let (Caller { account, process, .. }, calls) = (&*client.caller, client.counts.calls());
             let program = process.program.replace(char::is_control, " ");
             let users = client.library.map(Library::logged_in_users).unwrap_or_default().join(" ");
             let since = time(client.since);
-            format!("{since}\t{}\t{}\t{program}\t{calls}\t{users}\n", client.uid, process.pid)
+            format!("{since}\t{account}\t{}\t{program}\t{calls}\t{users}\n", process.pid)
         };
         self.present.lock().clients.values().map(line).collect()
     }
@@ -157,13 +161,27 @@ impl Clients {
         all
     }
 
+    /// The clients of a slot's token that are connected, once for each connection.
+    pub fn enrolled_at(&self, slot: u64) -> Vec<(Arc<Caller>, Arc<Socket>)> {
+        let present = self.present.lock();
+        let is_there = |enrolled: &Enrolled| enrolled.slot == slot;
+        let all =
+            present.clients.values().filter(|client| client.caller.enrolled.as_ref().is_some_and(is_there));
+        all.map(|client| (Arc::clone(&client.caller), Arc::clone(&client.socket))).collect()
+    }
+
+    /// Whether the service ends.
+    pub fn is_closed(&self) -> bool {
+        self.present.lock().closed
+    }
+
     /// Ends all connections, and waits a while for the calls that are under way.
     pub fn hang_up(&self) {
         let mut present = self.present.lock();
         present.closed = true;
         for client in present.clients.values() {
             // The calls that are under way are still answered.
-            let _ = client.stream.shutdown(Shutdown::Read);
+            let _ = client.socket.shutdown(Shutdown::Read);
         }
         let waits = |present: &mut Present| !present.clients.is_empty();
         self.gone.wait_while_for(&mut present, waits, LAST_CALLS);
@@ -172,24 +190,15 @@ impl Clients {
 
 impl Present {
     /// Where a program is counted.
-    fn numbers(&mut self, uid: u32, process: &Process) -> (Group, &mut Numbers) {
-        let group = numbers::group(&self.numbers, uid, &process.program);
+    fn numbers(&mut self, account: &Account, process: &Process) -> (Group, &mut Numbers) {
+        let group = numbers::group(&self.numbers, account, &process.program);
         (group.clone(), self.numbers.entry(group).or_default())
     }
 }
 
-/// Whether an account could also write the tokens' files: root, and the one that the service runs as.
-pub fn is_of_the_house(uid: u32) -> bool {
-    uid == 0 || uid == rustix::process::geteuid().as_raw()
-}
-
 impl Admitted<'_> {
-    pub fn is_of_the_house(&self) -> bool {
-        is_of_the_house(self.uid)
-    }
-
-    pub fn account(&self) -> u32 {
-        self.uid
+    pub fn caller(&self) -> &Caller {
+        &self.caller
     }
 
     pub fn counts(&self) -> &Counts {
@@ -213,12 +222,7 @@ impl Admitted<'_> {
 
     /// Whether the connection ends because the service does.
     pub fn is_sent_away(&self) -> bool {
-        self.clients.present.lock().closed
-    }
-
-    /// Whom this client may log in as; empty for anybody.
-    pub fn users(&self) -> &[String] {
-        self.users
+        self.clients.is_closed()
     }
 }
 

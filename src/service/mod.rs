@@ -2,6 +2,7 @@
 //! sessions, a login and session objects of its own.
 
 mod activation;
+mod callers;
 mod clients;
 pub mod command;
 mod native;
@@ -12,7 +13,6 @@ mod server;
 mod share;
 
 pub use activation::listeners;
+pub use callers::{Account, Enrolled};
 pub use numbers::{Group, Numbers};
-pub use server::Server;
-pub use strongroom_client::alive;
-pub use strongroom_client::protocol::{LOG_OUT, STATUS};
+pub use server::{Server, accept};

@@ -1,31 +1,33 @@
 //! The protocol of our own library (`ffi::remote`). It carries each function and mechanism, and one application may have
 //! several connections.
 
-use super::clients::{Admitted, is_of_the_house};
+use super::callers::{Account, Caller};
+use super::clients::Admitted;
 use crate::crypto::guarded::heap;
 use crate::crypto::random;
 use crate::error::{Error, Result};
 use crate::ffi::remote::answer;
 use crate::session::application::{Application, Host};
-use crate::token::numbered;
+use crate::token::{Token, marks, numbered};
 use cryptoki_sys::{CK_RV, CKR_OK};
 use parking_lot::Mutex;
 use std::collections::{HashMap, VecDeque};
 use std::io::{self, ErrorKind, Read, Write};
-use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use strongroom_client::incoming::{Incoming, KEPT};
-use strongroom_client::protocol::{self, KEEP_LOGIN, LOG_IN_AGAIN, Request, VERSION, Writer};
-use strongroom_client::waiting::{Patience, Waiting};
+use strongroom_client::protocol::{
+    self, CATCH_UP, CHANGED, KEEP_LOGIN, LOG_IN_AGAIN, Request, VERSION, Writer,
+};
+use strongroom_client::stream::Stream;
 use subtle::ConstantTimeEq;
 
 /// An application, for as long as it has a connection.
 struct Joined {
     application: Application<'static>,
-    account: u32,
+    account: Account,
     name: protocol::Application,
 }
 
@@ -55,8 +57,7 @@ impl Applications {
     fn find(
         &self,
         host: &'static Host,
-        account: u32,
-        users: &[String],
+        caller: &Caller,
         name: &protocol::Application,
     ) -> Result<Arc<Joined>> {
         static NUMBERS: AtomicU64 = AtomicU64::new(1);
@@ -64,7 +65,7 @@ impl Applications {
         all.retain(|_, joined| joined.strong_count() > 0);
         let known = all.get(&number(name)).and_then(Weak::upgrade);
         if let Some(known) = known
-            && known.account == account
+            && known.account == caller.account
             && bool::from(known.name.ct_eq(name))
         {
             return Ok(known);
@@ -72,13 +73,9 @@ impl Applications {
         let mut name = [0; 24];
         random::fill(&mut name[8..])?;
         name[..8].copy_from_slice(&NUMBERS.fetch_add(1, Ordering::Relaxed).to_le_bytes());
-        let application = host.application()?;
-        application.admit_only(users);
-        if is_of_the_house(account) {
-            application.is_of_the_house();
-        }
+        let application = caller.application(host)?;
         application.initialize()?;
-        let joined = Arc::new(Joined { application, account, name });
+        let joined = Arc::new(Joined { application, account: caller.account.clone(), name });
         all.insert(number(&name), Arc::downgrade(&joined));
         Ok(joined)
     }
@@ -91,26 +88,23 @@ impl Applications {
         }
     }
 
-    /// Answers the calls of one connection until the client hangs up. `most`: the longest request.
+    /// Answers the calls of one connection, after its first byte, until the client hangs up. `most`: the longest request.
     pub fn serve(
         &self,
         host: &'static Host,
-        mut stream: &UnixStream,
+        stream: &mut Stream,
         client: &Admitted<'_>,
         most: usize,
     ) -> io::Result<()> {
-        let (mut version, mut name) = ([0], [0; 24]);
-        stream.read_exact(&mut version)?;
+        let mut name = [0; 24];
         stream.read_exact(&mut name)?;
-        let joined = self
-            .find(host, client.account(), client.users(), &name)
-            .map_err(|error| io::Error::other(error.name()))?;
+        let joined =
+            self.find(host, client.caller(), &name).map_err(|error| io::Error::other(error.name()))?;
         stream.write_all(&[&[VERSION][..], &joined.name].concat())?;
         client.is_answered_by(joined.application.library());
-        let mut caller =
-            Caller { application: &joined.application, client, kept: Vec::new(), has_login: false };
-        let ended = caller.answer(stream, most);
-        let kept = caller.kept;
+        let mut line = Line { application: &joined.application, client, kept: Vec::new(), has_login: false };
+        let ended = line.answer(stream, most);
+        let kept = line.kept;
         match joined.application.library().logged_in_users().is_empty() {
             // It logged out, and no child of it has this connection.
             true => forget(kept),
@@ -123,7 +117,7 @@ impl Applications {
 }
 
 /// The client at one connection.
-struct Caller<'a> {
+struct Line<'a> {
     application: &'a Application<'static>,
     client: &'a Admitted<'a>,
     /// The files of the logins that are kept for it.
@@ -132,17 +126,16 @@ struct Caller<'a> {
     has_login: bool,
 }
 
-impl Caller<'_> {
+impl Line<'_> {
     /// Answers calls until the client hangs up.
-    fn answer(&mut self, mut stream: &UnixStream, most: usize) -> io::Result<()> {
+    fn answer(&mut self, stream: &mut Stream, most: usize) -> io::Result<()> {
         let (mut incoming, mut answers) = (Incoming::new(heap::room_for), Writer::default());
-        let mut patience = Patience::default();
-        while let Some(message) = incoming.message(Waiting(stream, &mut patience), most)? {
+        while let Some(message) = incoming.message(&mut *stream, most)? {
             answers.begin();
-            let done = message.and_then(Request::read).and_then(|request| {
+            let (done, changed) = marks::of_changes(|| {
+                let request = message.and_then(Request::read)?;
                 let _turn = self.client.share().turn();
-                let code = self.carry_out(&request, &mut answers)?;
-                Ok((request.name, code))
+                Ok((request.name, self.carry_out(&request, &mut answers)?))
             });
             let (name, code) = match done {
                 Ok(done) => done,
@@ -155,6 +148,9 @@ impl Caller<'_> {
                 code == CKR_OK && ["C_Login", "C_LoginUser", "C_SetPIN", "C_InitPIN"].contains(&name);
             self.client.counts().answered(name, code);
             answers.end();
+            if !changed.is_empty() && self.client.caller().enrolled.is_some() {
+                answers.put_before_last(&[&CHANGED[..], &changed].concat());
+            }
             incoming.forget();
             // A client that sent two calls together waits for both answers, and is woken up once.
             if !incoming.has_message() || answers.written().len() > KEPT {
@@ -166,30 +162,41 @@ impl Caller<'_> {
     }
 
     fn carry_out(&mut self, request: &Request<'_>, answers: &mut Writer) -> Result<CK_RV> {
-        let (library, session) =
-            (self.application.library(), request.words.first().copied().unwrap_or_default());
-        let done = match request.name {
+        let library = self.application.library();
+        let word = |place: usize| request.words.get(place).copied().unwrap_or_default();
+        let given = request.first_content().unwrap_or_default();
+        let client = self.client.caller().enrolled.as_ref().map(|enrolled| &enrolled.client);
+        let result = match request.name {
             KEEP_LOGIN if !self.has_login => Err(Error::UserNotLoggedIn),
-            KEEP_LOGIN => library.keep_login(session).map(|(secret, file)| {
-                answers.word(CKR_OK);
-                answers.count(1);
-                answers.word(0);
-                answers.bytes(&secret);
-                self.kept.push(file);
+            KEEP_LOGIN => library.keep_login(word(0), |token, login| match client {
+                Some(client) => token.ticket(login, client).map(Some),
+                None => {
+                    let (secret, file) = token.keep_login(login)?;
+                    self.kept.push(file);
+                    Ok(Some(secret))
+                }
             }),
             LOG_IN_AGAIN => {
-                let user_type = request.words.get(1).copied().unwrap_or_default();
-                let secret = request.first_content().unwrap_or_default();
-                library.log_in_again(session, user_type, secret, self.client.login_time()).map(|()| {
-                    answers.word(CKR_OK);
-                    answers.count(0);
-                })
+                let most = self.client.login_time();
+                let prove = |token: &Token| match client {
+                    Some(client) => token.log_in_by_ticket(given, client, most),
+                    None => token.log_in_again(given, most),
+                };
+                library.log_in_again(word(0), word(1), prove).map(|()| None)
             }
-            _ => {
-                let call = || self.application.run(|| answer(request, answers));
-                return numbered::carry_out(request.number, call);
-            }
+            CATCH_UP => library.token(word(0)).and_then(|token| token.catch_up(given)).map(|()| None),
+            _ => return numbered::carry_out(request, || self.application.run(|| answer(request, answers))),
         };
-        Ok(done.map_or_else(|error| answers.refuse(error), |()| CKR_OK))
+        let result = match result {
+            Ok(result) => result,
+            Err(error) => return Ok(answers.refuse(error)),
+        };
+        answers.word(CKR_OK);
+        answers.count(result.iter().count());
+        if let Some(secret) = result {
+            answers.word(0);
+            answers.bytes(&secret);
+        }
+        Ok(CKR_OK)
     }
 }

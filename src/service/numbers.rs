@@ -3,6 +3,7 @@
 //! A connection has counters of its own. So a call costs an atomic increment, and no thread waits for another one. They are
 //! added up when somebody asks.
 
+use super::callers::Account;
 use cryptoki_sys::{CK_RV, CKR_BUFFER_TOO_SMALL, CKR_OK};
 use rustix::time::{ClockId, clock_gettime};
 use std::collections::BTreeMap;
@@ -27,7 +28,7 @@ pub struct Counts {
 /// Whose numbers these are. `None`: all accounts, or programs, that have none of their own.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Group {
-    pub account: Option<u32>,
+    pub account: Option<Account>,
     pub program: Option<String>,
 }
 
@@ -98,13 +99,13 @@ impl Numbers {
 }
 
 /// The group that a program's numbers go to, among those that there are.
-pub fn group(all: &BTreeMap<Group, Numbers>, account: u32, program: &str) -> Group {
-    let own = Group { account: Some(account), program: Some(program.to_owned()) };
+pub fn group(all: &BTreeMap<Group, Numbers>, account: &Account, program: &str) -> Group {
+    let own = Group { account: Some(account.clone()), program: Some(program.to_owned()) };
     if all.contains_key(&own) {
         return own;
     }
     let programs = all.keys().filter(|group| group.account == own.account).count();
-    let accounts = || all.keys().map(|group| group.account).collect::<std::collections::BTreeSet<_>>().len();
+    let accounts = || all.keys().map(|group| &group.account).collect::<std::collections::BTreeSet<_>>().len();
     match programs {
         0 if accounts() >= MOST_ACCOUNTS => Group { account: None, program: None },
         0..MOST_PROGRAMS => own,
@@ -121,19 +122,23 @@ mod tests {
         let mut all = BTreeMap::new();
         for name in 0..1000 {
             for account in [7, 8] {
-                let group = group(&all, account, &name.to_string());
+                let group = group(&all, &Account::Unix(account), &name.to_string());
                 all.entry(group).or_insert_with(Numbers::default).accepted += 1;
             }
         }
-        let others = Group { account: Some(7), program: None };
+        let others = Group { account: Some(Account::Unix(7)), program: None };
         assert_eq!((all.len(), all[&others].accepted), (42, 980));
         for account in 1000..2000 {
-            let group = group(&all, account, "one");
+            let group = group(&all, &Account::Unix(account), "one");
             all.entry(group).or_insert_with(Numbers::default).accepted += 1;
         }
         assert_eq!(all.values().map(|numbers| numbers.accepted).sum::<u64>(), 3000);
         assert_eq!((all.len(), all[&Group { account: None, program: None }].accepted), (141, 902));
-        assert_eq!(group(&all, 7, "3").program.as_deref(), Some("3"), "who has numbers keeps them");
+        assert_eq!(
+            group(&all, &Account::Unix(7), "3").program.as_deref(),
+            Some("3"),
+            "who has numbers keeps them"
+        );
     }
 
     #[test]

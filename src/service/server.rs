@@ -1,6 +1,7 @@
-//! Accepts programs on a socket, and answers each on a thread of its own.
+//! Answers each connection on a thread of its own: programs at a socket, and clients that have passed their TLS handshake.
 
-use super::clients::{Admitted, Clients, is_of_the_house};
+use super::callers::{Account, Caller, Enrolled};
+use super::clients::{Admitted, Clients};
 use super::native::Applications;
 use super::numbers::{Group, Numbers};
 use super::share::{self, Turn};
@@ -15,13 +16,15 @@ use crate::token::Token;
 use cryptoki_sys::{CK_RV, CKR_OK};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{RecvFlags, recv};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read, Write};
+use std::net::{IpAddr, Shutdown};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use strongroom_client::protocol::{LOG_OUT, STATUS, agreed};
+use strongroom_client::stream::{Socket, Stream};
 
 /// A mechanism that needs more stack gets one of its own.
 const STACK: usize = 256 << 10;
@@ -69,6 +72,9 @@ impl Server {
         let (most, refused) = (clients.login_time(), AtomicUsize::new(0));
         let server = Server { host, applications, config: config.service, clients, refused };
         let server: &'static Server = Box::leak(Box::new(server));
+        if server.config.listen.is_some() {
+            std::thread::spawn(move || server.follow_clients());
+        }
         if let Some(most) = most {
             std::thread::spawn(move || server.end_old_logins(most));
         }
@@ -84,123 +90,138 @@ impl Server {
         self.clients.numbers()
     }
 
-    /// Accepts connections for ever. Fails if the socket does.
+    /// Answers programs at a socket for ever. Fails if the socket does.
     pub fn run(&'static self, listener: &UnixListener) -> io::Result<()> {
-        loop {
-            match listener.accept() {
-                Ok((stream, _)) => self.accept(stream),
-                // The client is gone already, or there are no descriptors left for a moment.
-                Err(error) if is_passing(&error) => {
-                    log::warn!("a connection could not be accepted: {error}");
-                    std::thread::sleep(PAUSE);
-                }
-                Err(error) => return Err(error),
-            }
-        }
-    }
-
-    fn accept(&'static self, stream: UnixStream) {
-        let thread = std::thread::Builder::new().name("client".into()).stack_size(STACK);
-        if let Err(error) = thread.spawn(move || self.answer(stream)) {
-            log::warn!("a connection was closed, because there is no thread for it: {error}");
-        }
-    }
-
-    fn answer(&'static self, stream: UnixStream) {
-        if let Err(error) = self.converse(stream) {
-            log::warn!("a connection ended: {error}");
-        }
+        accept(|| listener.accept(), move |(stream, _)| self.converse(stream))
     }
 
     fn converse(&'static self, stream: UnixStream) -> io::Result<()> {
         let (process, uid) = peer::process(&stream)?;
-        let stream = Arc::new(stream);
+        let mut stream = Stream::plain(stream);
+        let socket = Arc::clone(stream.socket());
+        let admit = || self.clients.admit(self.clients.on_this_host(process.clone(), uid)?, &socket);
         // Root and the service's own account may ask who is connected, even if there is no place for another client. All
         // others take a place before they say anything, so that silent connections count.
-        let may_ask = is_of_the_house(uid);
-        let mut admitted = None;
-        if !may_ask {
-            admitted = self.clients.admit(uid, &process, &stream);
-            if admitted.is_none() {
-                self.turn_away(&stream);
-                return Ok(());
-            }
-        }
-        // Only looked at: the protocol reads it again.
-        let mut first = [0];
-        stream.set_read_timeout(Some(SILENCE))?;
-        recv(&stream, &mut first, RecvFlags::PEEK)?;
-        stream.set_read_timeout(None)?;
-        if first[0] == STATUS {
-            // Read, because a socket with unread data is reset when it is closed.
-            (&*stream).read_exact(&mut first)?;
-            return if may_ask { self.tell(&stream) } else { Ok(()) };
-        }
-        if first[0] == LOG_OUT && may_ask {
-            return self.log_out(&stream);
-        }
-        let Some(admitted) = admitted.or_else(|| self.clients.admit(uid, &process, &stream)) else {
+        let may_ask = Account::Unix(uid).is_of_the_house();
+        let admitted = if may_ask { None } else { admit() };
+        if !may_ask && admitted.is_none() {
+            self.turn_away(&mut stream);
             return Ok(());
-        };
-        let most = (self.config.request_mib as usize) << 20;
-        let of_client = Arc::clone(&stream);
-        client::compute_for(Box::new(move || !has_hung_up(&of_client)));
-        if agreed(first[0]).is_some() {
-            let serve = || self.applications.serve(&self.host, &stream, &admitted, most + MORE);
-            return Process::answered(process, serve);
         }
-        if first[0] == command::FIRST {
-            let client = (admitted.users(), admitted.counts(), admitted.share());
-            let serve = || command::serve(&self.host, &stream, client, most + MORE);
-            return Process::answered(process, serve);
+        stream.limit(Some(SILENCE))?;
+        // Only looked at: p11-kit's protocol reads it again.
+        let mut first = [0];
+        recv(&socket, &mut first, RecvFlags::PEEK)?;
+        let is_ours = [STATUS, LOG_OUT, command::FIRST].contains(&first[0]) || agreed(first[0]).is_some();
+        if is_ours {
+            stream.read_exact(&mut first)?;
         }
-        self.answer_client(&admitted, &stream, most, process)
+        match first[0] {
+            STATUS if may_ask => return stream.write_all(self.clients.list().as_bytes()),
+            LOG_OUT if may_ask => return self.log_out(&mut stream),
+            STATUS | LOG_OUT => return Ok(()),
+            _ => {}
+        }
+        let Some(admitted) = admitted.or_else(admit) else { return Ok(()) };
+        self.answer(&admitted, &mut stream, first[0])
+    }
+
+    /// Answers a client of a token, until it hangs up or is revoked. The stream's time is limited until its first word.
+    pub fn answer_client(
+        &'static self,
+        mut stream: Stream,
+        enrolled: Enrolled,
+        from: IpAddr,
+    ) -> io::Result<()> {
+        let token = self.tokens().iter().find(|token| token.config().id == enrolled.slot);
+        let users = token.ok_or(io::ErrorKind::NotFound)?.users_of(&enrolled.client);
+        let users = users.map_err(|error| io::Error::other(error.name()))?;
+        let caller = Caller::on_another_machine(enrolled, users, from);
+        let Some(admitted) = self.clients.admit(caller, stream.socket()) else { return Ok(()) };
+        let mut first = [0];
+        stream.read_exact(&mut first)?;
+        if first[0] != command::FIRST && agreed(first[0]).is_none() {
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                "a protocol that this service does not know",
+            ));
+        }
+        self.answer(&admitted, &mut stream, first[0])
+    }
+
+    /// Answers by the protocol that begins with this byte.
+    fn answer(&'static self, admitted: &Admitted<'_>, stream: &mut Stream, first: u8) -> io::Result<()> {
+        stream.limit(None)?;
+        let (most, socket) = ((self.config.request_mib as usize) << 20, Arc::clone(stream.socket()));
+        // A service that ends in order reads no more, and still answers.
+        client::compute_for(Box::new(move || !has_hung_up(&socket) || self.clients.is_closed()));
+        Process::answered(admitted.caller().process.clone(), || match first {
+            _ if agreed(first).is_some() => {
+                self.applications.serve(&self.host, stream, admitted, most + MORE)
+            }
+            command::FIRST => {
+                let client = (admitted.caller(), admitted.counts(), admitted.share());
+                command::serve(&self.host, stream, client, most + MORE)
+            }
+            _ => self.answer_p11_kit(admitted, stream.socket(), most),
+        })
     }
 
     /// Waits a moment for the client's first words, because writing to a closed connection would end a program that uses
     /// p11-kit's client (SIGPIPE). If many are turned away at once, nobody waits.
-    fn turn_away(&self, mut stream: &UnixStream) {
+    fn turn_away(&self, stream: &mut Stream) {
         if self.refused.fetch_add(1, Ordering::Relaxed) < MOST_REFUSED {
-            let _ = stream.set_read_timeout(Some(FIRST_WORDS)).and_then(|()| stream.read(&mut [0]));
+            let _ = stream.limit(Some(FIRST_WORDS)).and_then(|()| stream.read(&mut [0]));
         }
         self.refused.fetch_sub(1, Ordering::Relaxed);
     }
 
-    fn answer_client(
-        &self,
-        admitted: &Admitted<'_>,
-        stream: &UnixStream,
-        most: usize,
-        process: Process,
-    ) -> io::Result<()> {
-        let application = self.host.application().map_err(|error| io::Error::other(error.name()))?;
-        application.admit_only(admitted.users());
-        if admitted.is_of_the_house() {
-            application.is_of_the_house();
-        }
+    fn answer_p11_kit(&self, admitted: &Admitted<'_>, socket: &Socket, most: usize) -> io::Result<()> {
+        let application = admitted.caller().application(&self.host);
+        let application = application.map_err(|error| io::Error::other(error.name()))?;
         admitted.is_answered_by(application.library());
-        Process::answered(process, || {
-            let ended = application.run(|| p11_kit::serve(stream, &Calls(&application, admitted), most));
-            // Here, so that the audit log says whose logins ended.
-            drop(application);
-            ended
-        })
-    }
-
-    /// Writes a line for each client.
-    fn tell(&self, mut stream: &UnixStream) -> io::Result<()> {
-        stream.write_all(self.clients.list().as_bytes())
+        application.run(|| p11_kit::serve(socket, &Calls(&application, admitted), most))
     }
 
     /// Ends the logins of a user whom the client names, and answers how many there were.
-    fn log_out(&self, mut stream: &UnixStream) -> io::Result<()> {
+    fn log_out(&self, stream: &mut Stream) -> io::Result<()> {
         /// The longest name has fewer bytes.
         const MOST: u64 = 1024;
-        let (mut first, mut name) = ([0], String::new());
-        stream.set_read_timeout(Some(SILENCE))?;
-        stream.read_exact(&mut first)?;
+        let mut name = String::new();
         stream.take(MOST).read_to_string(&mut name)?;
-        stream.write_all(self.host.log_out(&name).to_string().as_bytes())
+        let answer =
+            self.host.log_out(&name).map_or_else(|error| error.name().to_owned(), |count| count.to_string());
+        stream.limit(Some(SILENCE))?;
+        stream.write_all(answer.as_bytes())
+    }
+
+    /// Ends the connections of clients that were revoked, and logins that were ended, at whatever host. For ever.
+    fn follow_clients(&self) -> ! {
+        loop {
+            // A token that cannot be read now is asked again.
+            for token in self.tokens() {
+                let _ = self.follow_clients_of(token);
+            }
+            std::thread::sleep(FOLLOW);
+        }
+    }
+
+    fn follow_clients_of(&self, token: &Token) -> Result<()> {
+        let connected = self.clients.enrolled_at(token.config().id);
+        if connected.is_empty() {
+            return Ok(());
+        }
+        // A host that was removed from its cluster would hear of no revocation.
+        let known = if token.was_removed()? { Vec::new() } else { token.client_ids()? };
+        let known: BTreeSet<_> = known.into_iter().collect();
+        for (caller, socket) in connected {
+            let is_good = |one: &Enrolled| known.contains(&one.client.id) && !one.client.has_expired();
+            if !caller.enrolled.as_ref().is_some_and(is_good) && socket.shutdown(Shutdown::Both).is_ok() {
+                log::warn!("{} was hung up on: it is no client of this host any more", caller.process);
+            }
+        }
+        self.host.end_logins(&token.ended_tickets()?);
+        Ok(())
     }
 
     /// Ends logins that are older than the configuration allows, for ever.
@@ -217,6 +238,31 @@ impl Server {
     }
 }
 
+/// Takes connections for ever, and gives each to `answer` on a thread of its own. Fails if the listening socket does.
+pub fn accept<T: Send + 'static>(
+    next: impl Fn() -> io::Result<T>,
+    answer: impl Fn(T) -> io::Result<()> + Copy + Send + 'static,
+) -> io::Result<()> {
+    loop {
+        let connection = match next() {
+            Ok(connection) => connection,
+            // The client is gone already, or there are no descriptors left for a moment.
+            Err(error) if is_passing(&error) => {
+                log::warn!("a connection could not be accepted: {error}");
+                std::thread::sleep(PAUSE);
+                continue;
+            }
+            Err(error) => return Err(error),
+        };
+        let thread = std::thread::Builder::new().name("client".into()).stack_size(STACK);
+        let answered =
+            move || answer(connection).unwrap_or_else(|error| log::warn!("a connection ended: {error}"));
+        if let Err(error) = thread.spawn(answered) {
+            log::warn!("a connection was closed, because there is no thread for it: {error}");
+        }
+    }
+}
+
 /// What a request has besides its data, in bytes.
 const MORE: usize = 1 << 20;
 
@@ -226,6 +272,9 @@ const SILENCE: Duration = Duration::from_secs(10);
 /// How often the service looks for logins that are too old.
 const A_MOMENT: Duration = Duration::from_secs(10);
 
+/// How often it looks for clients that were revoked.
+const FOLLOW: Duration = Duration::from_millis(200);
+
 /// How long to wait for a descriptor.
 const PAUSE: Duration = Duration::from_millis(100);
 
@@ -234,14 +283,20 @@ const FIRST_WORDS: Duration = Duration::from_secs(1);
 const MOST_REFUSED: usize = 100;
 
 /// Whether the client closed the connection, or this service did.
-fn has_hung_up(stream: &UnixStream) -> bool {
-    let mut asked = [PollFd::new(stream, PollFlags::empty())];
+fn has_hung_up(socket: &Socket) -> bool {
+    let mut asked = [PollFd::new(socket, PollFlags::RDHUP)];
     let now = Timespec { tv_sec: 0, tv_nsec: 0 };
-    poll(&mut asked, Some(&now)).is_ok_and(|_| asked[0].revents().contains(PollFlags::HUP))
+    poll(&mut asked, Some(&now))
+        .is_ok_and(|_| asked[0].revents().intersects(PollFlags::HUP | PollFlags::RDHUP))
 }
 
 fn is_passing(error: &io::Error) -> bool {
     use rustix::io::Errno;
     let passing = [Errno::CONNABORTED, Errno::INTR, Errno::MFILE, Errno::NFILE, Errno::NOBUFS, Errno::NOMEM];
-    error.raw_os_error().is_some_and(|code| passing.iter().any(|one| one.raw_os_error() == code))
+    // Linux reports what went wrong on a new connection's way here.
+    let of_network =
+        [Errno::NETDOWN, Errno::NETUNREACH, Errno::HOSTDOWN, Errno::HOSTUNREACH, Errno::PROTO, Errno::PERM];
+    error
+        .raw_os_error()
+        .is_some_and(|code| passing.iter().chain(&of_network).any(|one| one.raw_os_error() == code))
 }

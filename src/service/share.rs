@@ -1,6 +1,7 @@
 //! What one account may take of the service, so that the others go on: memory, and calls at the same time. Connections are
 //! counted in `clients`.
 
+use super::callers::Account;
 use crate::crypto::guarded::heap::owners::{self, HOUSE, LAST, Owner};
 use crate::crypto::memory_limit;
 use parking_lot::{Condvar, Mutex};
@@ -26,18 +27,18 @@ pub struct Turn<'a>(Option<&'a Places>);
 
 /// The accounts that were here since the service began.
 #[derive(Default)]
-pub struct Shares(BTreeMap<u32, Arc<Share>>);
+pub struct Shares(BTreeMap<Account, Arc<Share>>);
 
 impl Shares {
     /// The share of an account. So many accounts that there are no numbers left share the last one's memory.
-    pub fn of(&mut self, account: u32) -> Arc<Share> {
+    pub fn of(&mut self, account: &Account) -> Arc<Share> {
         let next = Owner::try_from(self.0.len() + 1 + usize::from(HOUSE)).unwrap_or(LAST).min(LAST);
         let new = || {
             let processors = std::thread::available_parallelism().map_or(1, usize::from);
             let places = Places { free: Mutex::new(AT_ONCE * processors), freed: Condvar::new() };
             Arc::new(Share { owner: next, places: Some(places) })
         };
-        Arc::clone(self.0.entry(account).or_insert_with(new))
+        Arc::clone(self.0.entry(account.clone()).or_insert_with(new))
     }
 }
 
@@ -102,8 +103,8 @@ mod tests {
     #[test]
     fn an_account_runs_so_many_calls_at_once_and_others_do_not_wait() {
         let mut shares = Shares::default();
-        let (busy, other) = (shares.of(7), shares.of(8));
-        assert!(Arc::ptr_eq(&busy, &shares.of(7)));
+        let (busy, other) = (shares.of(&Account::Unix(7)), shares.of(&Account::Client("web1".into())));
+        assert!(Arc::ptr_eq(&busy, &shares.of(&Account::Unix(7))));
         let places = *busy.places.as_ref().unwrap().free.lock();
         let (running, most) = (AtomicUsize::new(0), AtomicUsize::new(0));
         std::thread::scope(|scope| {

@@ -26,6 +26,8 @@ pub struct Host {
 pub struct Application<'a> {
     host: &'a Host,
     library: &'static Library,
+    /// The slots that it may not reach. The library's next application has them again.
+    hidden: Vec<&'static Slot>,
 }
 
 impl Host {
@@ -47,17 +49,18 @@ impl Host {
         all.into_iter().map(|library| library.end_logins(ends)).sum()
     }
 
-    /// Ends the logins of a user in all applications, also those that programs would have back after a restart. Answers how
-    /// many there were.
-    pub fn log_out(&self, name: &str) -> usize {
+    /// Ends the logins of a user in all applications, also those that programs would have back after a restart or at another
+    /// host. Answers how many there were here.
+    pub fn log_out(&self, name: &str) -> Result<usize> {
         // First, because a login that has ended cannot be kept any more.
         let ended = self.end_logins(&|login| login.name == name);
         for token in &self.tokens {
             if let Ok(Some(user)) = token.user(name) {
                 token.tidy_kept(Some(user.id));
+                token.end_tickets(user.id)?;
             }
         }
-        ended
+        Ok(ended)
     }
 
     pub fn tokens(&self) -> &[Token] {
@@ -73,7 +76,7 @@ impl Host {
             Some(library) => library,
             None => self.library(ERAS.fetch_add(1, Ordering::Relaxed))?,
         };
-        Ok(Application { host: self, library })
+        Ok(Application { host: self, library, hidden: Vec::new() })
     }
 
     fn library(&self, era: u64) -> Result<&'static Library> {
@@ -95,6 +98,11 @@ impl Application<'_> {
     /// Runs `work` as a call of this application.
     pub fn run<T>(&self, work: impl FnOnce() -> T) -> T {
         self.library.run(work)
+    }
+
+    /// From now on, this application has one slot only.
+    pub fn confine_to(&mut self, id: u64) {
+        self.hidden.extend(self.library.slots.write().extract_if(.., |slot| slot.id != id));
     }
 
     /// From now on, this application may log in as these people only. Nobody in the list: as anybody.
@@ -136,6 +144,11 @@ impl Drop for Application<'_> {
     fn drop(&mut self) {
         // Also if the client never called C_Initialize: the next one must not have its rights.
         self.end();
+        {
+            let mut slots = self.library.slots.write();
+            slots.append(&mut self.hidden);
+            slots.sort_by_key(|slot| slot.id);
+        }
         self.host.free.lock().push(self.library);
     }
 }

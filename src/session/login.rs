@@ -3,14 +3,11 @@
 use super::library::Library;
 use super::slot::Slot;
 use super::state::Session;
-use crate::crypto::Secret;
 use crate::error::{Error, Result};
 use crate::store;
 use crate::token::{Login, Role, Token};
 use cryptoki_sys::*;
-use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 fn role(user_type: u64) -> Result<Role> {
     match user_type {
@@ -87,11 +84,11 @@ impl Library {
         Ok(())
     }
 
-    /// Keeps the login of a session's slot for the program, beyond the end of this process: [`Token::keep_login`].
-    pub fn keep_login(&self, session: u64) -> Result<(Secret, PathBuf)> {
+    /// Gives `keep` the login of a session's slot, so that the program can have it back at another process.
+    pub fn keep_login<T>(&self, session: u64, keep: impl FnOnce(&Token, &Login) -> Result<T>) -> Result<T> {
         let slot = self.session(session)?.slot;
         let login = slot.login.read().clone().ok_or(Error::UserNotLoggedIn)?;
-        slot.token.keep_login(&login)
+        keep(&slot.token, &login)
     }
 
     /// The names of those who are logged in.
@@ -100,17 +97,16 @@ impl Library {
         self.slots.read().iter().filter_map(login).map(|login| login.name.clone()).collect()
     }
 
-    /// Brings a login back that was kept: [`Token::log_in_again`].
+    /// Brings a login back that was kept. `prove` returns it.
     pub fn log_in_again(
         &self,
         session: u64,
         user_type: u64,
-        secret: &[u8],
-        most: Option<Duration>,
+        prove: impl FnOnce(&Token) -> Result<Arc<Login>>,
     ) -> Result<()> {
         let (session, role) = (self.session(session)?, role(user_type)?);
         self.log_in(session, role, || {
-            let login = session.slot.token.log_in_again(secret, most)?;
+            let login = prove(&session.slot.token)?;
             if login.role == role { Ok(login) } else { Err(Error::UserNotLoggedIn) }
         })
     }

@@ -24,6 +24,7 @@ mod rotation;
 mod seal;
 mod shareholders;
 mod sharing;
+mod tickets;
 
 pub struct House {
     _folder: tempfile::TempDir,

@@ -4,7 +4,7 @@ use crate::audit::syslog;
 use crate::config::{ClusterConfig, Durability};
 use crate::error::{Error, Result};
 use crate::store::{Change, Commit, Fate, Header, Store, sync_lock};
-use crate::token::Token;
+use crate::token::{Token, marks};
 use std::time::{Duration, Instant};
 
 /// How far a change must have come before its caller gets an answer.
@@ -108,7 +108,10 @@ impl Token {
             }
             Ok(result)
         });
-        if result.as_ref().is_ok_and(|(_, outgoing)| !outgoing.is_empty()) {
+        if let Ok((_, outgoing)) = &result
+            && !outgoing.is_empty()
+        {
+            marks::note(outgoing);
             sync_lock::ring(&self.config.path);
         }
         match (&result, &self.config.audit_syslog) {

@@ -353,14 +353,19 @@ fn shown(entry: &Entry, line: &[u8], json: bool) -> String {
     }
     let who =
         |person: &Option<Person>| person.as_ref().map_or("-".to_owned(), |person| visible(&person.name));
+    let process = &entry.process;
+    let (program, place) = match &process.client {
+        Some(client) => (client, process.program.clone()),
+        None => (&process.program, process.pid.to_string()),
+    };
     let mut text = format!(
         "{:>6}  {}  {:<17} {:<12} {}[{}]",
         entry.sequence,
         entry.time,
         visible(&entry.event),
         who(&entry.actor),
-        visible(&entry.process.program),
-        entry.process.pid
+        visible(program),
+        visible(&place)
     );
     if entry.user.is_some() {
         text += &format!("  user={}", who(&entry.user));

@@ -6,7 +6,7 @@ mod made;
 mod names;
 mod show;
 mod sign;
-mod signer;
+pub mod signer;
 pub mod validity;
 
 use crate::context::Context;

@@ -15,6 +15,7 @@ use strongroom::service::command::{Session, Unreached, User};
 use strongroom::session::Library;
 use strongroom::store::real_path;
 use strongroom::token::{Access, Login, Role, Token};
+use strongroom_client::tls::Distrust;
 
 /// Options of every command.
 #[derive(clap::Args, Clone, Default)]
@@ -91,7 +92,7 @@ impl Context {
     /// What tells the slot's token from others on this machine.
     pub fn token_name(&mut self) -> Result<String, Failure> {
         if let Some(remote) = self.remote_slot()? {
-            return Ok(format!("{}:{}", remote.service.display(), remote.theirs));
+            return Ok(format!("{}:{}", remote.place(), remote.theirs));
         }
         let path = self.slot()?.path;
         Ok(real_path(&path).unwrap_or(path).display().to_string())
@@ -149,7 +150,7 @@ impl Context {
     pub fn slot(&mut self) -> Result<SlotConfig, Failure> {
         let id = self.slot_id();
         if let Some(remote) = self.remote_slot()? {
-            let place = remote.service.display();
+            let place = remote.place();
             return Err(Failure::new(format!("The token of slot {id} is at the service {place}.")).next(
                 "run this command as the service's account with the service's configuration. Programs use the slot here, \
                  and so do `strongroom key`, `certificate`, `crypto` and `status`.",
@@ -324,8 +325,22 @@ pub fn unusable(token: &Token, error: Error) -> Failure {
 
 /// The failure for a service that gives no session.
 pub fn unreached(slot: &RemoteSlot, why: &Unreached) -> Failure {
-    let (id, place) = (slot.id, slot.service.display());
+    let (id, place) = (slot.id, slot.place());
     match why {
+        Unreached::NoService(error) if slot.is_at_hosts() => {
+            let next = match (Distrust::of(error), error.kind()) {
+                (Some(Distrust::UnknownHost), _) => {
+                    "if it is new in the cluster, `strongroom enroll --update`; else look at who has this address."
+                }
+                (Some(Distrust::NoToken), _) => "correct `service` and `service_slot` in the configuration.",
+                (Some(_), _) => "enrol it anew: `strongroom serve enroll` on one of the hosts.",
+                (None, ErrorKind::InvalidInput) => "let this account read the file, or enrol this machine anew.",
+                (None, _) => "look at the way there, and whether `strongroom serve` runs with `listen` in [service].",
+            };
+            Failure::new(format!("The token of slot {id} cannot be reached at {place}: {error}.")).next(next)
+        }
+        Unreached::TurnedAway if slot.is_at_hosts() => Failure::new(format!("The service at {place} hung up."))
+            .next("its log says why: there may be too many connections."),
         Unreached::NoService(error) if error.kind() == ErrorKind::PermissionDenied => Failure::new(format!(
             "This account may not connect to the service {place}, which has the token of slot {id}."
         ))

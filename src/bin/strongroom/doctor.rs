@@ -85,7 +85,7 @@ impl Run for Doctor {
         if usable {
             files::slots(context, self.quick, &mut findings)?;
             findings.extend(log::recent_errors(context)?);
-            findings.extend(context.config()?.remote.iter().map(services::service));
+            findings.extend(context.config()?.remote.iter().flat_map(services::service));
             findings.extend(services::walls(context.config()?));
         }
         findings.extend(clients::all());

@@ -9,7 +9,6 @@ mod credentials;
 mod health;
 mod http;
 mod journal;
-mod newcomers;
 mod numbers;
 mod repeats;
 mod request;

@@ -20,8 +20,10 @@ mod context;
 mod crypto;
 mod doctor;
 mod draft;
+mod enroll;
 mod explain;
 mod generate;
+mod hosts;
 mod identity;
 mod init;
 mod interactive;
@@ -94,8 +96,10 @@ commands! {
     Cluster(cluster::Command),
     /// Synchronise this host's token with the cluster's other members.
     Agent(agent::Agent),
-    /// Keep keys out of the programs that use them: answer programs over a socket.
+    /// Keep keys out of the programs that use them: answer programs over a socket, or on other machines.
     Serve(serve::Serve),
+    /// Make this machine a client of a token on other hosts.
+    Enroll(enroll::Enroll),
     /// Let AWS KMS use keys of the token.
     #[command(subcommand)]
     Kms(kms::Command),

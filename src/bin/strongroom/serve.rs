@@ -1,7 +1,10 @@
 //! `strongroom serve`: the service that keeps keys out of the programs that use them.
 
 mod account;
+mod certificates;
+mod clients;
 mod metrics;
+mod network;
 mod socket;
 pub mod status;
 mod unit;
@@ -11,7 +14,7 @@ use crate::Run;
 use crate::context::Context;
 use crate::output::{self, Answer, Failure, Outcome};
 use crate::service::metrics::Options;
-use std::os::unix::net::UnixListener;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use strongroom::config::Config;
 use strongroom::error::Error;
@@ -19,9 +22,9 @@ use strongroom::service::Server;
 use strongroom::token::cluster::sync::cluster_sync;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Answer programs over a socket, until SIGTERM.
+/// Answer programs over a socket, and on other machines, until SIGTERM.
 ///
-/// A program's configuration names the socket in a slot: service = "unix:SOCKET". The program can use keys while it is
+/// A program's configuration names the socket in a slot: service = "unix:SOCKET". Another machine is enrolled first. The program can use keys while it is
 /// connected and logged in, and never has them. Runs in the foreground, as a service manager wants it, and says
 /// when it is ready (sd_notify). systemd may open the socket.
 #[derive(clap::Args)]
@@ -30,6 +33,9 @@ pub struct Serve {
     /// Where programs connect [default: as the configuration says].
     #[arg(long, value_name = "PATH")]
     socket: Option<PathBuf>,
+    /// Where other machines connect, such as 0.0.0.0:9466 [default: as the configuration says].
+    #[arg(long, value_name = "ADDRESS")]
+    listen: Option<SocketAddr>,
     /// Print a unit file for systemd instead: the service, or its socket.
     #[arg(long, value_name = "UNIT")]
     print_unit: Option<unit::Unit>,
@@ -41,11 +47,21 @@ pub struct Serve {
 
 #[derive(clap::Subcommand)]
 enum Subcommand {
-    /// Who is connected, and who is logged in there. For root, and the account that the service runs as.
+    /// Who is connected, and who is logged in there. For root, and the account that the service runs as. On a client: which
+    /// hosts answer, and how far away they are.
     Status(status::Status),
     /// End the logins of a user in all programs, which have to give the PIN again. For root, and the account that the service
     /// runs as.
     Logout(status::Logout),
+    /// Print the line that makes another machine a client of the token. It is good for an hour, and once.
+    Enroll(clients::Enroll),
+    /// List the machines that are clients of the token, or invited to be.
+    Clients,
+    /// Take a client away, at all hosts. Its connections end.
+    Revoke {
+        /// The client's name.
+        name: String,
+    },
 }
 
 impl Run for Serve {
@@ -53,6 +69,9 @@ impl Run for Serve {
         match &self.command {
             Some(Subcommand::Status(status)) => return status.run(context),
             Some(Subcommand::Logout(logout)) => return logout.run(context),
+            Some(Subcommand::Enroll(enroll)) => return enroll.run(context),
+            Some(Subcommand::Clients) => return clients::list(context),
+            Some(Subcommand::Revoke { name }) => return clients::revoke(context, name),
             None => {}
         }
         if let Some(unit) = self.print_unit {
@@ -62,6 +81,7 @@ impl Run for Serve {
         if let Some(socket) = &self.socket {
             config.service.socket = socket.clone();
         }
+        config.service.listen = self.listen.or(config.service.listen);
         if config.slots.is_empty() {
             return Err(Failure::new(
                 "No slot of this configuration has a token here: each names a service.",
@@ -74,6 +94,8 @@ impl Run for Serve {
         if listeners.is_empty() {
             listeners.push(socket::new(&config.service)?);
         }
+        let port = config.service.listen.map(network::listen).transpose()?;
+        allow_many_files();
         output::log_at_once();
         for breach in walls::breaches(&config) {
             log::warn!(
@@ -83,12 +105,17 @@ impl Run for Serve {
                 breach.mend()
             );
         }
-        let address = config.service.socket.display().to_string();
+        let mut address = config.service.socket.display().to_string();
+        if let Some(listen) = port.as_ref().and_then(|port| port.local_addr().ok()) {
+            address += &format!(", and other machines to {listen}");
+        }
         let monitor = config.service.metrics;
         let server = Server::new(config, &accounts)?;
         self.metrics.serve(monitor, metrics::Source::new(server))?;
         prepare(server);
-        serve(server, listeners, &address)
+        let sockets = listeners.into_iter().map(|socket| Box::new(move || server.run(&socket)) as Listener);
+        let port = port.map(|port| Box::new(move || network::run(server, &port)) as Listener);
+        serve(server, sockets.chain(port).collect(), &address)
     }
 }
 
@@ -119,14 +146,24 @@ fn prepare(server: &Server) {
     }
 }
 
-fn serve(server: &'static Server, listeners: Vec<UnixListener>, address: &str) -> Outcome {
+/// Each connection is a file, and shells allow 1,024.
+fn allow_many_files() {
+    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
+}
+
+/// Takes the connections of one socket, until that fails.
+type Listener = Box<dyn FnOnce() -> std::io::Result<()> + Send>;
+
+fn serve(server: &'static Server, listeners: Vec<Listener>, address: &str) -> Outcome {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| Error::GeneralError.because(error))?;
     let (failed, mut failure) = tokio::sync::mpsc::channel(1);
     for listener in listeners {
         let failed = failed.clone();
         std::thread::spawn(move || {
-            if let Err(error) = server.run(&listener) {
+            if let Err(error) = listener() {
                 let _ = failed.blocking_send(error);
             }
         });

@@ -2,6 +2,7 @@
 //! this program with the present configuration.
 
 pub mod metrics;
+pub mod newcomers;
 
 use crate::context::Context;
 use crate::output::Failure;

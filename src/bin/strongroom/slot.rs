@@ -10,7 +10,7 @@ use crate::token::described;
 use crate::wording::seal;
 use serde::Serialize;
 use serde_json::json;
-use strongroom::config::{RemoteSlot, SlotConfig};
+use strongroom::config::{Address, RemoteSlot, SlotConfig};
 use strongroom::token::Token;
 
 #[derive(clap::Subcommand)]
@@ -61,7 +61,7 @@ fn row(slot: &SlotConfig, token: &Token) -> Row {
 
 /// A slot whose token is at a service. Its state is known there.
 fn remote_row(slot: &RemoteSlot) -> Row {
-    let file = format!("unix:{}", slot.service.display());
+    let file = slot.service.iter().map(Address::with_scheme).collect::<Vec<_>>().join(" ");
     let (label, serial, seal, loosened) = Default::default();
     Row { slot: slot.id, state: "at a service", label, serial, file, seal, loosened }
 }

@@ -100,10 +100,10 @@ pub fn described(context: &mut Context) -> Outcome {
 
 fn at_service(context: &mut Context, slot: &RemoteSlot) -> Outcome {
     let info = context.session()?.info()?;
-    let (id, service) = (slot.id, slot.service.display());
+    let (id, service) = (slot.id, slot.place());
     let description = AtService {
         slot: id,
-        service: service.to_string(),
+        service: service.clone(),
         initialized: !info.serial.is_empty(),
         label: info.label,
         serial: info.serial,

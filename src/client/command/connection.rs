@@ -2,20 +2,20 @@
 
 use super::value::{Fault, Field, Fields, Limits, Read as Outcome, Reader, Writer};
 use super::{FIRST, frame};
-use crate::account::connect;
-use crate::alive::{self, Patient};
+use crate::RoomFor;
+use crate::address::{Address, RemoteSlot};
+use crate::alive;
+use crate::dial::{self, Dialer, Times};
 use crate::error::{Error, Reasons, Result};
 use crate::incoming::Incoming;
-use crate::{RemoteSlot, RoomFor};
+use crate::stream::Stream;
 use std::cell::{Cell, RefCell};
 use std::io::{self, ErrorKind, Read, Write};
-use std::os::unix::net::UnixStream;
-use std::path::PathBuf;
 
 /// Why there is no session at a service.
 #[derive(Debug)]
 pub enum Unreached {
-    /// As [`connect`] says.
+    /// As [`Dialer::dial`] says.
     NoService(io::Error),
     /// It hung up at once: it lets this account not in, or has too many connections.
     TurnedAway,
@@ -37,8 +37,8 @@ impl From<io::Error> for Unreached {
 }
 
 pub struct Connection {
-    place: PathBuf,
-    stream: UnixStream,
+    place: Address,
+    stream: RefCell<Stream>,
     incoming: RefCell<Incoming>,
     room_for: RoomFor,
     /// How many bytes a request may have.
@@ -47,26 +47,50 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Connects to the service of a slot.
+    /// Connects to the first service of a slot that answers. All commands ask in the same order, so each finds what the one
+    /// before it made. The error is that of the first service.
     pub fn open(slot: &RemoteSlot, room_for: RoomFor) -> std::result::Result<Connection, Unreached> {
-        let mut stream = connect(slot, alive::START).map_err(Unreached::NoService)?;
+        let (dialer, mut failure) = (Dialer::new(slot.clone()), None);
+        for address in &slot.service {
+            let opened = Connection::greet(&dialer, address, room_for).and_then(|connection| {
+                let most = connection.ask("open", &[("slot", &slot.theirs)]).map_err(Unreached::Refused)?;
+                Ok(Connection { most, ..connection })
+            });
+            match opened {
+                Ok(connection) => return Ok(connection),
+                Err(why) => drop(failure.get_or_insert(why)),
+            }
+        }
+        Err(failure.unwrap_or(Unreached::TurnedAway))
+    }
+
+    pub(crate) fn greet(
+        dialer: &Dialer,
+        address: &Address,
+        room_for: RoomFor,
+    ) -> std::result::Result<Connection, Unreached> {
+        let times = match address {
+            Address::Unix(_) => Times::of_socket(alive::START),
+            Address::Tls(_) => Times::ONE_OF_SEVERAL,
+        };
+        let mut stream = dialer.dial(address, times).map_err(Unreached::NoService)?;
         let mut first = [FIRST];
         stream.write_all(&first)?;
         stream.read_exact(&mut first)?;
         if first != [FIRST] {
             return Err(Unreached::Older);
         }
-        alive::greeted(&stream)?;
-        let mut connection = Connection {
-            place: slot.service.clone(),
-            stream,
+        dial::greeted(&mut stream, address)?;
+        // From here on, no other host can take this one's place.
+        stream.allow(alive::ANSWER);
+        Ok(Connection {
+            place: address.clone(),
+            stream: RefCell::new(stream),
             incoming: RefCell::new(Incoming::new(room_for)),
             room_for,
             most: frame::LONGEST,
             is_over: Cell::new(false),
-        };
-        connection.most = connection.ask("open", &[("slot", &slot.theirs)]).map_err(Unreached::Refused)?;
-        Ok(connection)
+        })
     }
 
     /// How many bytes a request may have.
@@ -88,15 +112,13 @@ impl Connection {
         let request = frame::end(request.finish()).filter(|request| request.len() <= self.most);
         let Some(request) = request else {
             let most = self.most >> 20;
-            let why =
-                format!("the service at {} takes {most} MiB at once (request_mib)", self.place.display());
+            let why = format!("the service at {} takes {most} MiB at once (request_mib)", self.place);
             return Err(Error::DataLenRange.because(why));
         };
         let mut incoming = self.incoming.borrow_mut();
         let answer = self.exchange(&mut incoming, &request).map_err(|error| {
             self.is_over.set(true);
-            Error::DeviceRemoved
-                .because(format_args!("the service at {} ended: {error}", self.place.display()))
+            Error::DeviceRemoved.because(format_args!("the service at {} ended: {error}", self.place))
         })?;
         let answer = answer.map(|answer| read(answer, self.room_for));
         incoming.forget();
@@ -104,14 +126,13 @@ impl Connection {
     }
 
     fn exchange<'a>(&self, incoming: &'a mut Incoming, request: &[u8]) -> io::Result<Result<&'a [u8]>> {
-        (&self.stream).write_all(request)?;
-        incoming
-            .message(Patient(&self.stream, &self.place), frame::LONGEST)?
-            .ok_or_else(|| ErrorKind::UnexpectedEof.into())
+        let mut stream = self.stream.borrow_mut();
+        stream.write_all(request)?;
+        incoming.message(&mut *stream, frame::LONGEST)?.ok_or_else(|| ErrorKind::UnexpectedEof.into())
     }
 
     fn misunderstood(&self, fault: &Fault) -> Error {
-        let place = self.place.display();
+        let place = &self.place;
         match fault {
             Fault::Unknown(name) => Error::FunctionNotSupported.because(format_args!(
                 "the service at {place} is older than this command, and does not know {name:?}"

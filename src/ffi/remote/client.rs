@@ -12,6 +12,7 @@ use std::mem::ManuallyDrop;
 use std::ptr::{null_mut, with_exposed_provenance, with_exposed_provenance_mut};
 use std::sync::MutexGuard;
 use std::sync::atomic::{AtomicPtr, AtomicU64, Ordering};
+use strongroom_client::is_of_session;
 use strongroom_client::protocol::Request;
 use strongroom_client::sessions::{self, Beginning};
 use strongroom_client::slot::{Call, Slot, State};
@@ -172,13 +173,12 @@ fn call(
     let rooms = arguments.iter().filter(|argument| argument.room > 0 && argument.word != 0);
     regions.extend(rooms.map(|one| Region { address: one.word, length: one.room, role: one.role() }));
     let beginning = beginning(name, arguments, &regions);
-    let request = Request {
-        name,
-        words: arguments.iter().map(|argument| argument.word).collect(),
-        memory: regions.iter().filter(|region| region.is_sent()).map(Region::given).collect(),
-        number: None,
-    };
-    let mut call = Call::new(request, session, beginning);
+    let words = arguments.iter().map(|argument| argument.word).collect();
+    let memory = regions.iter().filter(|region| region.is_sent()).map(Region::given).collect();
+    let mut call = Call::new(Request::new(name, words, memory), session, beginning);
+    // The standard's names of handles begin with an h.
+    call.names_session_object =
+        arguments[1..].iter().any(|argument| argument.name.starts_with('h') && is_of_session(argument.word));
     call.is_open = makes_open_object(name, arguments, &regions);
     let code = slot.make(&mut call, &|answer| results::take(name, answer, &regions))?;
     if name == "C_GetTokenInfo" && code == CKR_OK {

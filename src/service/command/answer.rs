@@ -3,16 +3,17 @@
 use super::near::Near;
 use crate::crypto::guarded::heap;
 use crate::error::{Error, Result, with_reasons};
+use crate::service::callers::Caller;
 use crate::service::numbers::Counts;
 use crate::service::share::Share;
 use crate::session::Library;
 use crate::session::application::Host;
 use cryptoki_sys::{CKR_ARGUMENTS_BAD, CKR_OK};
-use std::io::{self, ErrorKind, Read, Write};
-use std::os::unix::net::UnixStream;
+use std::io::{self, ErrorKind, Write};
 use strongroom_client::command::value::{Fault, Field, Fields, Limits, Read as Outcome, Reader, Writer};
 use strongroom_client::command::{FIRST, frame};
 use strongroom_client::incoming::Incoming;
+use strongroom_client::stream::Stream;
 
 /// How many items the lists of a request may have together.
 const MOST_ITEMS: usize = 100_000;
@@ -20,24 +21,21 @@ const MOST_ITEMS: usize = 100_000;
 /// What an object in a list has as room in an answer, in bytes. Most need a quarter of it.
 const ROOM_FOR_OBJECT: usize = 1024;
 
-/// Answers one client until it hangs up. `users`: whom it may log in as, empty for anybody. `most`: how many bytes a
-/// request may have.
+/// Answers one client, after its first byte, until it hangs up. `most`: how many bytes a request may have.
 pub fn serve(
     host: &Host,
-    mut stream: &UnixStream,
-    (users, counts, share): (&[String], &Counts, &Share),
+    stream: &mut Stream,
+    (caller, counts, share): (&Caller, &Counts, &Share),
     most: usize,
 ) -> io::Result<()> {
     let refused = |error: Error| io::Error::other(error.name());
-    stream.read_exact(&mut [0])?;
-    let application = host.application().map_err(refused)?;
-    application.admit_only(users);
+    let application = caller.application(host).map_err(refused)?;
     application.initialize().map_err(refused)?;
     stream.write_all(&[FIRST])?;
     application.run(|| {
         let library = Library::current().map_err(refused)?;
         let (mut session, mut incoming) = (None, Incoming::new(heap::room_for));
-        while let Some(message) = incoming.message(stream, most)? {
+        while let Some(message) = incoming.message(&mut *stream, most)? {
             let turn = share.turn();
             let answer = answered(message, library, &mut session, (most, counts))?;
             drop(turn);

@@ -2,7 +2,7 @@
 //! token is. An argument that is added later has to be an `Option`, because older commands do not send it.
 
 use super::near::Near;
-use super::types::{Rules, User};
+use super::types::{Hosts, Rules, User};
 use crate::config::RemoteSlot;
 use crate::crypto::Secret;
 use crate::crypto::guarded::heap;
@@ -122,6 +122,9 @@ calls! {
 
     /// What a command has to know of the slot's configuration.
     fn rules() -> Rules = |here| here.rules();
+
+    /// This host, and the others that have the token.
+    fn hosts() -> Hosts = |here| Hosts::of(here.token()?);
 
     /// The user with this name. `None` also for somebody as whom this client may not log in.
     fn user(name: String) -> Option<User> = |here| here.user(&name);

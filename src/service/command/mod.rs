@@ -18,4 +18,4 @@ mod types;
 pub use answer::serve;
 pub use calls::Session;
 pub use strongroom_client::command::{FIRST, Unreached};
-pub use types::{Rules, User};
+pub use types::{Hosts, Rules, User};

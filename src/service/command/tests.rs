@@ -2,12 +2,13 @@
 
 use super::types::{Rules, User};
 use super::{Session, serve};
-use crate::config::{RemoteSlot, SlotConfig};
+use crate::config::{Address, RemoteSlot, SlotConfig};
 use crate::crypto::{Hash, Secret};
 use crate::dice::Dice;
 use crate::error::{Error, Result};
 use crate::mechanism::{Mechanism, Params, all};
 use crate::object::{Template, Value};
+use crate::service::callers::Caller;
 use crate::service::numbers::Counts;
 use crate::service::share::Share;
 use crate::session::application::Host;
@@ -121,9 +122,22 @@ fn at_service(users: &[&str], work: impl FnOnce(&Session, &Path)) {
             // A client whose call takes long asks over another connection whether the service hangs. While somebody listens
             // here and does not answer, it does.
             drop(listener);
-            serve(&host, &client, (&users, &counts, &Share::of_the_house()), MOST)
+            std::io::Read::read_exact(&mut &client, &mut [0]).unwrap();
+            let caller = Caller::on_this_host(Default::default(), u32::MAX, users);
+            serve(
+                &host,
+                &mut strongroom_client::stream::Stream::plain(client),
+                (&caller, &counts, &Share::of_the_house()),
+                MOST,
+            )
         });
-        let slot = RemoteSlot { id: 0, service: socket.clone(), account: None, theirs: 0 };
+        let slot = RemoteSlot {
+            id: 0,
+            service: vec![Address::Unix(socket.clone())],
+            account: None,
+            identity: None,
+            theirs: 0,
+        };
         let session = Session::far(&slot).unwrap();
         work(&session, folder.path());
         drop(session);

@@ -1,12 +1,14 @@
 //! What requests and answers are made of, besides plain values.
 
 use crate::crypto::{Hash, Secret};
+use crate::error::{Error, Result};
 use crate::mechanism::params::Iv;
 use crate::mechanism::{Mechanism, Params, all};
 use crate::object::Value;
 use crate::session::Purpose;
 use crate::store::Id;
-use crate::token::{Info, Page, Role, Rotated};
+use crate::token::cluster::majority::{Way, way};
+use crate::token::{Info, Page, Role, Rotated, Token};
 use strongroom_client::command::value::{Fault, Field, Fields, Read, Reader, Writer};
 
 /// A user as the command knows them before a login.
@@ -23,6 +25,29 @@ pub struct Rules {
     pub max_failures: u32,
     /// The token makes an IV in place of zeros.
     pub token_ivs: bool,
+}
+
+/// The hosts that have a token, as one of them knows them.
+pub struct Hosts {
+    /// This one's name in its cluster. Empty if it is in none.
+    pub name: String,
+    /// It does not reach its cluster's majority: it hears of no changes, and takes none.
+    pub is_cut_off: bool,
+    /// The public keys of all, this one included.
+    pub keys: Vec<[u8; 32]>,
+}
+
+impl Hosts {
+    pub fn of(token: &Token) -> Result<Hosts> {
+        let own = token.appliance()?.ok_or(Error::TokenNotRecognized)?;
+        let (this, others): (Vec<_>, _) =
+            token.members()?.into_iter().partition(|member| member.id == own.id);
+        Ok(Hosts {
+            name: this.into_iter().map(|member| member.name).collect(),
+            is_cut_off: matches!(way(token.path()), Way::Shut(_)),
+            keys: [own.public].into_iter().chain(others.iter().map(|member| member.signs)).collect(),
+        })
+    }
 }
 
 /// Types that are sent as their fields.
@@ -42,6 +67,7 @@ macro_rules! records {
 
 records! {
     User { name, role }
+    Hosts { name, is_cut_off, keys }
     Rules { max_failures, token_ivs }
     Info { label, serial, flags, min_pin_length, max_pin_length }
     Rotated { key, public, version }

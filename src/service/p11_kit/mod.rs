@@ -20,7 +20,7 @@ mod wire;
 use crate::service::share::Turn;
 use cryptoki_sys::{CK_RV, CKR_CRYPTOKI_NOT_INITIALIZED, CKR_HOST_MEMORY, CKR_OK};
 use std::io::{self, ErrorKind, Write};
-use std::os::unix::net::UnixStream;
+use strongroom_client::stream::Socket;
 use transport::Requests;
 use wire::Writer;
 
@@ -39,7 +39,7 @@ pub trait Application {
 
 /// Answers one client's calls until it hangs up. `most`: how many bytes a request may have, and the buffers for its
 /// results.
-pub fn serve(stream: &UnixStream, application: &dyn Application, most: usize) -> io::Result<()> {
+pub fn serve(stream: &Socket, application: &dyn Application, most: usize) -> io::Result<()> {
     let most = most.min(wire::TOO_LONG - 1);
     let mut requests = Requests::new(stream, most);
     let Some(theirs) = requests.version()? else { return Ok(()) };

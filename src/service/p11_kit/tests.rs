@@ -70,6 +70,7 @@ fn talk(sent: &[u8], application: &Counter, message: usize) -> (std::io::Result<
     let (mut ours, theirs) = UnixStream::pair().unwrap();
     ours.write_all(sent).unwrap();
     ours.shutdown(Shutdown::Write).unwrap();
+    let theirs = Socket::from(theirs);
     let result = serve(&theirs, application, message);
     drop(theirs);
     let mut answers = Vec::new();

@@ -4,14 +4,14 @@
 use super::wire::{Reader, Writer};
 use crate::crypto::guarded::heap;
 use std::io::{Error, ErrorKind, Result, Write};
-use std::os::unix::net::UnixStream;
 use strongroom_client::incoming::{Incoming, KEPT};
+use strongroom_client::stream::Socket;
 
 const HEADER: usize = 12;
 
 /// What clients send.
 pub struct Requests<'a> {
-    stream: &'a UnixStream,
+    stream: &'a Socket,
     /// The most bytes in a request.
     most: usize,
     incoming: Incoming,
@@ -24,7 +24,7 @@ pub struct Frame<'a> {
 }
 
 impl<'a> Requests<'a> {
-    pub fn new(stream: &'a UnixStream, most: usize) -> Requests<'a> {
+    pub fn new(stream: &'a Socket, most: usize) -> Requests<'a> {
         Requests { stream, most, incoming: Incoming::new(heap::room_for) }
     }
 
@@ -64,7 +64,7 @@ pub const MESSAGE: usize = HEADER;
 
 /// Sends an answer with a single system call, and wipes it. A client that is gone is an error, and no signal: the
 /// standard library sends with MSG_NOSIGNAL.
-pub fn send(mut stream: &UnixStream, number: u32, answer: &mut Writer) -> Result<()> {
+pub fn send(mut stream: &Socket, number: u32, answer: &mut Writer) -> Result<()> {
     let length = (answer.bytes().len() - HEADER) as u32;
     answer.bytes_mut()[..4].copy_from_slice(&number.to_be_bytes());
     answer.bytes_mut()[8..HEADER].copy_from_slice(&length.to_be_bytes());

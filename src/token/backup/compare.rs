@@ -25,6 +25,10 @@ const HARMLESS: &[Event] = &[
     Event::ReplicatedOut,
     Event::AuditPruned,
     Event::Checkpoint,
+    // Clients stay with their hosts.
+    Event::ClientInvited,
+    Event::ClientEnrolled,
+    Event::ClientRevoked,
     // The seals belong to the file, and stay.
     Event::SealAdded,
     Event::SealRemoved,

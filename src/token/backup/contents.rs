@@ -14,6 +14,7 @@ use crate::object::Object;
 use crate::store::{Check, Id, Identity, Kind, RecordRow, Row};
 use crate::token::audit::seed_in;
 use crate::token::objects::restrictions;
+use crate::token::records::client;
 use crate::token::records::user::User;
 use crate::token::{Role, Token};
 use cryptoki_sys::*;
@@ -156,6 +157,7 @@ impl Reading {
     fn record(&mut self, identity: &Identity, row: &RecordRow) -> Result<()> {
         match row.record.header.kind {
             Kind::Object if restrictions::is_record(row.record.header.id) => {}
+            Kind::Object if client::is_record(&row.record.header) => {}
             Kind::Object => self.counts.object(&self.check, row),
             Kind::User => {
                 let user = User::decode(row.record.header, &self.check.open(&row.record)?)?;

@@ -19,6 +19,7 @@ use crate::token::cluster::history::distrusted;
 use crate::token::foreign_records::{ForeignRecords, Origin, Taken, not_wanted};
 use crate::token::objects::restrictions;
 use crate::token::policy::Operation;
+use crate::token::records::client;
 use crate::token::records::login::still_good;
 use crate::token::records::user::ReadUsers;
 use crate::token::transaction::Durable;
@@ -63,8 +64,9 @@ impl<'a> Plan<'a> {
     fn take(&mut self, reading: &Reading, row: &Row) -> Result<()> {
         let Row::Record(row) = row else { return Ok(()) };
         let header = row.record.header;
-        // The members decide who is a member and what an epoch is, not a backup.
-        if [Kind::Member, Kind::Epoch].iter().any(|kind| header.kind == *kind || header.was(*kind)) {
+        // The members decide who is a member and what an epoch is, not a backup. So it is with clients.
+        let is_of_members = |kind: &Kind| header.kind == *kind || header.was(*kind);
+        if [Kind::Member, Kind::Epoch].iter().any(is_of_members) || client::is_record(&header) {
             return Ok(());
         }
         let here = self.store.sealed_here(row, |record| reading.check.open(record))?;

@@ -15,6 +15,7 @@ use crate::store::{Change, Id, Kind, ReadRecords, RecordRow, Row, Store};
 use crate::token::cluster::{clone, members};
 use crate::token::objects::restrictions;
 use crate::token::policy::Operation;
+use crate::token::records::client;
 use crate::token::records::login::still_good;
 use crate::token::records::user::{ReadUsers, User, request_term};
 use crate::token::transaction::Durable;
@@ -183,7 +184,7 @@ impl Token {
             if change.tip() != tip {
                 return Err(Error::FunctionFailed.because("the token was changed meanwhile: try again"));
             }
-            let said = restrictions::rows(change)?;
+            let (said, clients) = (restrictions::rows(change)?, client::rows(change)?);
             // This comes before the records are removed: a member's records would be destroyed in the whole cluster.
             change.disband()?;
             change.empty()?;
@@ -192,6 +193,7 @@ impl Token {
             }
             let restored = put_all(change, (path, secrets), &contents, with_log, watch)?;
             restrictions::outlive(change, &said)?;
+            client::replace(change, &clients)?;
             if cluster == Cluster::New {
                 clone::leave(change)?;
             }

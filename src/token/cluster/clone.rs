@@ -7,13 +7,14 @@ use crate::error::{Error, Result};
 use crate::store::{Change, Store};
 use crate::token::Token;
 use crate::token::cluster::members::{check_name, drop_members, first_member};
-use crate::token::records::host;
+use crate::token::records::{client, host};
 use std::sync::Arc;
 
 /// Takes this file out of its cluster. The host gets a new identity, which no member has seen.
 pub(in crate::token) fn leave(change: &mut Change<'_>) -> Result<()> {
     change.disband()?;
     drop_members(change)?;
+    client::replace(change, &[])?;
     let host = host::make(change)?;
     change.enter(Note::of(Event::ApplianceMade).detail("appliance", host.fingerprint()))
 }

@@ -1,5 +1,5 @@
 //! The door to the package `strongroom-sync`, which synchronises tokens with the other members of their clusters. The
-//! library itself has no network. Without that package, only an agent synchronises the tokens of this host.
+//! library itself knows nothing of etcd. Without that package, only an agent synchronises the tokens of this host.
 
 use super::majority::{ByOthers, MajorityWriter};
 use crate::config::SlotConfig;

@@ -94,6 +94,9 @@ impl Token {
         if named.iter().any(|(_, object, _)| object.is_token()) {
             let store = self.store()?;
             self.index.write().name_by(&store);
+            if numbered::was_sent_elsewhere() {
+                self.wait_for(&named, |store, (id, object, _)| Ok(!object.is_token() || store.has(*id)?))?;
+            }
             self.write(&store, Durable::ForSession(access.session), |change| {
                 let (kind, epoch, author) = (Kind::Object, 1, change.token_id());
                 let login = access.login.ok_or(Error::UserNotLoggedIn)?;

@@ -5,16 +5,18 @@ use crate::crypto::Hash;
 use crate::store::Id;
 use crate::token::Handle;
 use std::cell::Cell;
-use strongroom_client::protocol::Number;
+use strongroom_client::protocol::{Number, Request};
 
 thread_local! {
     /// The number of the request that this thread carries out, and how many objects that made.
     static REQUEST: Cell<Option<(Number, u32)>> = const { Cell::new(None) };
+    static WAS_SENT_ELSEWHERE: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Carries out a request, which may have a number.
-pub fn carry_out<T>(number: Option<Number>, work: impl FnOnce() -> T) -> T {
-    REQUEST.set(number.map(|number| (number, 0)));
+pub fn carry_out<T>(request: &Request<'_>, work: impl FnOnce() -> T) -> T {
+    REQUEST.set(request.number.map(|number| (number, 0)));
+    WAS_SENT_ELSEWHERE.set(request.was_sent_elsewhere);
     let done = work();
     REQUEST.set(None);
     done
@@ -23,6 +25,12 @@ pub fn carry_out<T>(number: Option<Number>, work: impl FnOnce() -> T) -> T {
 /// Whether this thread carries out a request with a number.
 pub fn is_under_way() -> bool {
     REQUEST.get().is_some()
+}
+
+/// Whether another host got this request and did not answer. That host may have made the objects, and send them much later. Two
+/// hosts would make different keys under one name.
+pub fn was_sent_elsewhere() -> bool {
+    is_under_way() && WAS_SENT_ELSEWHERE.get()
 }
 
 /// The request's number, and which of its objects comes next.

@@ -36,10 +36,9 @@ impl Token {
         if self.admits(name) {
             return Ok(());
         }
-        let Process { program, pid, .. } = Process::this();
-        Err(Error::ActionProhibited.because(format_args!(
-            "{program} (process {pid}) may not log in as {name}: see [[service.client]]"
-        )))
+        let process = Process::this();
+        let list = if process.client.is_some() { "`strongroom serve clients`" } else { "[[service.client]]" };
+        Err(Error::ActionProhibited.because(format_args!("{process} may not log in as {name}: see {list}")))
     }
 
     /// The user whom a PIN without a name belongs to: the slot's default user or officer. If the application may not

@@ -112,18 +112,30 @@ impl Token {
         let head = file.get(..HEAD).ok_or(Error::UserNotLoggedIn)?;
         let boot = boot().map_err(|_| Error::UserNotLoggedIn)?;
         let since = head.last_chunk().map_or(0, |since| u64::from_be_bytes(*since));
-        let is_late = most.is_some_and(|most| now().saturating_sub(since) >= most.as_secs());
+        let age = Duration::from_secs(now().saturating_sub(since));
+        let is_late = most.is_some_and(|most| age >= most);
         let id = user(&file, &boot).filter(|_| !is_late).ok_or(Error::UserNotLoggedIn)?;
         let keys = UserKeys::unwrap(&key(secret, &store, head), &file[HEAD..])
             .map_err(|_| Error::UserNotLoggedIn)?;
+        self.come_back(&store, id, keys, age)
+    }
+
+    /// Logs in a user who gave their password so long ago, and had these keys. `UserNotLoggedIn` if that login would not go on.
+    pub(super) fn come_back(
+        &self,
+        store: &Store,
+        id: Id,
+        keys: UserKeys,
+        age: Duration,
+    ) -> Result<Arc<Login>> {
         let user = store.user(id)?.ok_or(Error::UserNotLoggedIn)?;
         self.may_log_in_as(&user.name)?;
         let mut login = Login::new(store.token_id(), user.clone(), keys);
-        login.since = since;
+        login.since = now().wrapping_sub(age.as_secs());
         if !goes_on(Some(&user), &login) {
             return Err(Error::UserNotLoggedIn);
         }
-        let login = self.let_in(&store, Arc::new(login)).map_err(|error| match error {
+        let login = self.let_in(store, Arc::new(login)).map_err(|error| match error {
             Error::PinIncorrect => Error::UserNotLoggedIn,
             other => other,
         })?;

@@ -3,11 +3,13 @@
 
 mod clients;
 mod deletion;
+pub mod enrolment;
 mod kept;
 pub mod new_keys;
 mod officers;
 mod passwords;
 mod strangers;
+mod tickets;
 mod users;
 mod verifiers;
 

@@ -1,6 +1,7 @@
-//! Records of users, of this host and of the token itself, and the keys that belong to them. Data only: nothing here
+//! Records of users, of clients, of this host and of the token itself, and the keys that belong to them. Data only: nothing here
 //! decides who may do something.
 
+pub mod client;
 pub mod earlier_keys;
 pub mod host;
 pub mod login;

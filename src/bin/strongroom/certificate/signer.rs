@@ -98,30 +98,44 @@ impl Signer {
     pub fn signed(&self, context: &mut Context, what: &impl Encode) -> Result<Vec<u8>, Failure> {
         let what = what.to_der().map_err(unwritten)?;
         let signature = crypto::sign_document(context, &self.session, self.key, self.usage, &what)?;
-        let signed = || {
-            let (what, signature) = (Any::from_der(&what)?, BitString::from_bytes(&signature)?);
-            Signed { what, algorithm: self.algorithm.clone(), signature }.to_der()
-        };
-        signed().map_err(unwritten)
+        Signed::der(&what, self.algorithm.clone(), &signature).map_err(unwritten)
     }
 
-    /// The DER of a certificate with a random serial number.
+    /// The DER of a certificate.
     pub fn certificate(&self, context: &mut Context, content: Content) -> Result<Vec<u8>, Failure> {
+        let statement = content.statement(self.algorithm.clone())?;
+        self.signed(context, &Any::from_der(&statement).map_err(unwritten)?)
+    }
+}
+
+impl Content {
+    /// The DER that is signed, with a random serial number.
+    pub fn statement(self, signature: AlgorithmIdentifierOwned) -> Result<Vec<u8>, Error> {
         let mut serial = [0; 16];
         random::fill(&mut serial)?;
         serial[0] = serial[0] & 0x3f | 0x40;
-        let Content { issuer, subject, key, validity, extensions } = content;
-        let statement = Statement {
-            version: Version::V3,
-            serial_number: SerialNumber::new(&serial).map_err(unwritten)?,
-            signature: self.algorithm.clone(),
-            issuer,
-            validity,
-            subject,
-            key,
-            extensions,
-        };
-        self.signed(context, &statement)
+        let Content { issuer, subject, key, validity, extensions } = self;
+        let statement = SerialNumber::new(&serial).and_then(|serial_number| {
+            Statement {
+                version: Version::V3,
+                serial_number,
+                signature,
+                issuer,
+                validity,
+                subject,
+                key,
+                extensions,
+            }
+            .to_der()
+        });
+        statement.map_err(|_| Error::GeneralError)
+    }
+}
+
+impl Signed {
+    pub fn der(what: &[u8], algorithm: AlgorithmIdentifierOwned, signature: &[u8]) -> der::Result<Vec<u8>> {
+        Signed { what: Any::from_der(what)?, algorithm, signature: BitString::from_bytes(signature)? }
+            .to_der()
     }
 }
 

@@ -9,7 +9,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::{Registry, Unit};
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
-use strongroom::service::{Group, Numbers, Server};
+use strongroom::service::{Account, Group, Numbers, Server};
 
 /// The label of accounts and programs that are counted together.
 const OTHER: &str = "other";
@@ -29,8 +29,13 @@ impl Source {
 
     fn labels(&self, group: &Group) -> Labels {
         let mut names = self.names.lock();
-        let mut name = |number| names.entry(number).or_insert_with(|| account::name(number)).clone();
-        let account = group.account.map_or_else(|| OTHER.into(), &mut name);
+        let account = match &group.account {
+            Some(Account::Unix(number)) => {
+                names.entry(*number).or_insert_with(|| account::name(*number)).clone()
+            }
+            Some(client) => client.to_string(),
+            None => OTHER.into(),
+        };
         [("account", account), ("program", group.program.clone().unwrap_or_else(|| OTHER.into()))]
     }
 }

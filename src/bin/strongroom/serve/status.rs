@@ -2,6 +2,7 @@
 
 use super::account;
 use crate::context::Context;
+use crate::hosts;
 use crate::output::{Answer, Failure, Outcome};
 use serde::Serialize;
 use serde_json::json;
@@ -9,7 +10,9 @@ use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::Shutdown;
 use std::path::{Path, PathBuf};
-use strongroom::service::{LOG_OUT, STATUS, alive};
+use strongroom::config::{Address, RemoteSlot};
+use strongroom_client::alive;
+use strongroom_client::protocol::{LOG_OUT, STATUS};
 
 #[derive(clap::Args)]
 pub struct Status {
@@ -21,7 +24,7 @@ pub struct Status {
 #[derive(Serialize)]
 pub struct Client {
     since: String,
-    account: String,
+    pub account: String,
     pub process: u32,
     pub program: String,
     calls: u64,
@@ -43,9 +46,13 @@ impl Logout {
         let socket = place(&self.socket, context)?;
         let question = [&[LOG_OUT], self.name.as_bytes()].concat();
         let answer = asked(&socket, &question).map_err(|error| unanswered(&socket, error))?;
-        let count: u64 = answer.parse().map_err(|_| {
-            Failure::new("This service ends no logins.")
-                .next("as root or the service's account, restart it after an update.")
+        let count: u64 = answer.parse().map_err(|_| match &*answer {
+            "" => Failure::new("This service ends no logins.")
+                .next("as root or the service's account, restart it after an update."),
+            code => Failure::new(format!(
+                "The logins ended here, but programs on other machines get them back ({code})."
+            ))
+            .next("`strongroom doctor` says why the token cannot be written."),
         })?;
         let name = &self.name;
         let next = "Restart or reload those that do not log in again by themselves, such as web servers.";
@@ -61,7 +68,11 @@ impl Logout {
 /// The socket of the service: the one that programs with this configuration use, or that a service with it has.
 fn place(given: &Option<PathBuf>, context: &mut Context) -> Result<PathBuf, Failure> {
     let config = context.config()?;
-    let remote = config.remote.first().filter(|_| config.slots.is_empty()).map(|slot| &slot.service);
+    let remote =
+        config.remote.first().filter(|_| config.slots.is_empty()).and_then(|slot| match &slot.service[..] {
+            [Address::Unix(socket)] => Some(socket),
+            _ => None,
+        });
     Ok(given.as_ref().or(remote).unwrap_or(&config.service.socket).clone())
 }
 
@@ -72,10 +83,46 @@ fn unanswered(socket: &Path, error: std::io::Error) -> Failure {
 
 impl Status {
     pub fn run(&self, context: &mut Context) -> Outcome {
+        if let Some(slot) = context.remote_slot()?.filter(|slot| slot.is_at_hosts() && self.socket.is_none())
+        {
+            return of_hosts(&slot);
+        }
         let socket = place(&self.socket, context)?;
         let clients = clients(&socket).map_err(|error| unanswered(&socket, error))?;
         Ok(Answer::rows("clients", clients))
     }
+}
+
+#[derive(Serialize)]
+struct Host {
+    host: String,
+    /// Its name in its cluster.
+    member: String,
+    state: &'static str,
+    /// How long a call takes that does nothing.
+    milliseconds: Option<f64>,
+}
+
+/// Fails if something is wrong with a host.
+fn of_hosts(slot: &RemoteSlot) -> Outcome {
+    let (mut rows, mut troubles) = (Vec::new(), Vec::new());
+    for (address, answer) in hosts::ask(slot) {
+        let (member, state, milliseconds, trouble) = match answer {
+            Ok(host) => {
+                let state = if host.hosts.is_cut_off { "cut off" } else { "answers" };
+                (host.hosts.name.clone(), state, Some(host.milliseconds()), host.trouble())
+            }
+            Err(why) => (String::new(), "no answer", None, Some(why)),
+        };
+        rows.push(Host { host: address.to_string(), member, state, milliseconds });
+        troubles.extend(trouble.map(|why| format!("{address}: {}", why.in_a_line())));
+    }
+    let (count, all, answer) = (troubles.len(), rows.len(), Answer::rows("hosts", rows));
+    if troubles.is_empty() {
+        return Ok(answer);
+    }
+    let failure = Failure::new(format!("Something is wrong with {count} of {all} hosts."));
+    Err(troubles.into_iter().fold(failure, Failure::because).showing(answer))
 }
 
 /// The clients of the service with this socket. None are shown to accounts that may not ask.
@@ -84,8 +131,11 @@ pub fn clients(socket: &Path) -> std::io::Result<Vec<Client>> {
     let client = |line: &str| {
         let mut parts = line.split('\t');
         let since = parts.next()?.to_owned();
-        let (number, process) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
-        let account = names.entry(number).or_insert_with(|| account::name(number)).clone();
+        let (account, process) = (parts.next()?, parts.next()?.parse().ok()?);
+        let account = match account.parse() {
+            Ok(number) => names.entry(number).or_insert_with(|| account::name(number)).clone(),
+            Err(_) => account.to_owned(),
+        };
         let program = parts.next()?.to_owned();
         // A service that was started before an update may not count.
         let calls = parts.next().and_then(|calls| calls.parse().ok()).unwrap_or_default();

@@ -33,12 +33,15 @@ impl Unit {
 }
 
 /// What the service may do: change its tokens' folders, and speak to programs on this host. Members of a cluster also
-/// speak to etcd, and a monitor reads metrics over the network, too.
+/// speak to etcd. Monitors and clients come over the network, too.
 fn service(context: &mut Context) -> Result<String, Failure> {
     let owner = user(&context.slot()?.path);
     let is_member = context.config()?.slots.iter().any(|slot| slot.cluster.is_some());
     let is_monitored = context.config()?.service.metrics.is_some();
-    let network = match is_member || is_monitored {
+    let listens = context.config()?.service.listen.is_some();
+    // No socket of systemd starts it for other machines.
+    let at_boot = if listens { "WantedBy=multi-user.target\n" } else { "" };
+    let network = match is_member || is_monitored || listens {
         true => "RestrictAddressFamilies=AF_UNIX AF_INET AF_INET6",
         false => "PrivateNetwork=yes\nRestrictAddressFamilies=AF_UNIX",
     };
@@ -51,7 +54,7 @@ fn service(context: &mut Context) -> Result<String, Failure> {
          # Nothing but its tokens, and the socket.\n\
          ProtectSystem=strict\nReadWritePaths={}\n{homes}PrivateTmp=yes\n{network}\n\
          CapabilityBoundingSet=\nRestrictSUIDSGID=yes\n{WALLS}\n\
-         [Install]\nAlso=strongroom-serve.socket\n",
+         [Install]\n{at_boot}Also=strongroom-serve.socket\n",
         begin(context)?,
         exec_start(&command),
         folders(context, "-")?,

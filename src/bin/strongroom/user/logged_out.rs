@@ -1,5 +1,5 @@
 //! The programs that a new password logs out. Each program alone knows as whom it is logged in, so all are named that use
-//! the token on this host.
+//! the token on this host, and all clients of the token.
 
 use crate::ask;
 use crate::context::Context;
@@ -21,9 +21,13 @@ pub fn programs(context: &mut Context) -> Vec<String> {
     let mut all: Vec<_> = users_of(token.path()).into_iter().map(named).collect();
     if all.iter().any(|(name, _)| name == SERVICE) {
         let clients = status::clients(&config.service.socket).unwrap_or_default();
-        all.extend(clients.into_iter().map(|client| (client.program, client.process)));
+        let here = clients.into_iter().filter(|client| !client.account.starts_with("client "));
+        all.extend(here.map(|client| (client.program, client.process)));
     }
-    all.into_iter().map(|(name, process)| format!("{name} (process {process})")).collect()
+    // Their programs may be at any host.
+    let clients =
+        token.clients().unwrap_or_default().into_iter().map(|client| format!("programs on {}", client.name));
+    all.into_iter().map(|(name, process)| format!("{name} (process {process})")).chain(clients).collect()
 }
 
 /// Asks at the terminal whether to go on. Scripts go on.

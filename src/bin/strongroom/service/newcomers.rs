@@ -1,17 +1,18 @@
-//! Connections that have not brought a signed request yet. One address gets a share of them, so that it leaves room for KMS.
+//! Connections that have not shown yet whose they are. One address gets a share of them, so that it leaves room for others.
 
-use super::http::CONNECTIONS;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr};
 use std::time::{Duration, Instant};
 
-const SHARE: usize = CONNECTIONS / 4;
+const MOST: usize = 10_000;
+const SHARE: usize = MOST / 4;
 /// The least time between two lines in the log.
 const PAUSE: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
 struct Present {
+    all: usize,
     by_address: HashMap<IpAddr, usize>,
     complained: Option<Instant>,
 }
@@ -34,18 +35,22 @@ fn of(client: IpAddr) -> IpAddr {
 }
 
 impl Newcomers {
-    /// `None`: this address has its share.
+    /// `None`: this address has its share, or all together have.
     pub fn admit(&self, client: IpAddr) -> Option<Newcomer<'_>> {
         let address = of(client);
         let mut present = self.0.lock();
-        let count = present.by_address.entry(address).or_default();
-        if *count < SHARE {
-            *count += 1;
+        let count = present.by_address.get(&address).copied().unwrap_or_default();
+        if count < SHARE && present.all < MOST {
+            present.by_address.insert(address, count + 1);
+            present.all += 1;
             return Some(Newcomer { all: self, address });
         }
         if present.complained.is_none_or(|at| at.elapsed() > PAUSE) {
             present.complained = Some(Instant::now());
-            log::warn!("{address} has {SHARE} connections without a signed request: others are turned away");
+            log::warn!(
+                "{address} was turned away: {} connections are not authenticated, {count} of them its own",
+                present.all
+            );
         }
         None
     }
@@ -54,6 +59,7 @@ impl Newcomers {
 impl Drop for Newcomer<'_> {
     fn drop(&mut self) {
         let mut present = self.all.0.lock();
+        present.all -= 1;
         if let Some(count) = present.by_address.get_mut(&self.address) {
             *count -= 1;
             if *count == 0 {

@@ -1,0 +1,187 @@
+//! Hosts that listen for other machines, and machines that are their clients. Each host has an address of its own on loopback.
+
+use crate::service::{Service, command};
+use crate::{Module, PIN, SO_PIN, module_path};
+use serde_json::Value;
+use std::io::{Read, Write};
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output};
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Mutex};
+
+/// An address that no other test has. Its port is below those that the system gives away, so it is still free after a restart.
+pub fn address() -> String {
+    static COUNT: AtomicU32 = AtomicU32::new(0);
+    let (count, process) = (COUNT.fetch_add(1, Ordering::Relaxed), std::process::id());
+    let [_, high, middle, low] = process.to_be_bytes();
+    format!("127.{}.{middle}.{low}:{}", 64 + high, 20_000 + count)
+}
+
+/// Waits until something is true.
+pub fn soon(what: &str, mut is_true: impl FnMut() -> bool) {
+    crate::kms::soon(what, || is_true().then_some(()));
+}
+
+/// The command with this configuration, and the passwords of the tests' officer and user.
+pub fn strongroom(config: &Path, words: &[&str]) -> Command {
+    let text = |pin| std::str::from_utf8(pin).expect("text");
+    let mut strongroom = Command::new(command());
+    strongroom.args(words).arg("--config").arg(config).env("XDG_DATA_HOME", config.with_extension("data"));
+    strongroom.env("STRONGROOM_PASSWORD", text(PIN)).env("STRONGROOM_OFFICER_PASSWORD", text(SO_PIN));
+    strongroom
+}
+
+fn words_of(ran: &Output) -> String {
+    String::from_utf8_lossy(&[&ran.stdout[..], &ran.stderr].concat()).into_owned()
+}
+
+/// The data in the answer of a command that must succeed.
+pub fn answer(config: &Path, words: &[&str]) -> Value {
+    let ran = strongroom(config, words).arg("--json").output().expect("strongroom");
+    assert!(ran.status.success(), "{words:?}: {}", words_of(&ran));
+    serde_json::from_slice::<Value>(&ran.stdout).expect("JSON")["data"].take()
+}
+
+/// What a command says that must fail.
+pub fn refusal(config: &Path, words: &[&str]) -> String {
+    let ran = strongroom(config, words).output().expect("strongroom");
+    assert!(!ran.status.success(), "{words:?}: {}", words_of(&ran));
+    words_of(&ran)
+}
+
+/// `strongroom serve --listen`. Several may have the same token's file.
+pub struct Host {
+    pub config: PathBuf,
+    pub address: String,
+    pub service: Option<Service>,
+}
+
+impl Host {
+    pub fn start(config: &Path) -> Host {
+        let mut host = Host { config: config.to_owned(), address: address(), service: None };
+        host.restart(&[]);
+        host
+    }
+
+    fn socket(&self) -> PathBuf {
+        self.config.with_file_name(&self.address)
+    }
+
+    pub fn kill(&mut self) {
+        self.service = None;
+    }
+
+    /// Kills it if it runs, and starts it with these environment variables.
+    pub fn restart(&mut self, environment: &[(String, String)]) {
+        self.kill();
+        self.service = Some(Service::listening(&self.config, (&self.socket(), &self.address), environment));
+    }
+
+    pub fn service(&self) -> &Service {
+        self.service.as_ref().expect("it runs")
+    }
+
+    /// A command for the service's socket.
+    pub fn serve(&self, words: &[&str]) -> Value {
+        answer(
+            &self.config,
+            &[&["serve"], words, &["--socket", self.socket().to_str().expect("text")]].concat(),
+        )
+    }
+
+    /// Its connections, as `serve status` shows them.
+    pub fn connections(&self) -> Vec<Value> {
+        self.serve(&["status"])["clients"].as_array().expect("rows").clone()
+    }
+
+    /// How many calls it answered over them.
+    pub fn calls(&self) -> u64 {
+        self.connections().iter().filter_map(|row| row["calls"].as_u64()).sum()
+    }
+
+    pub fn has_login(&self) -> bool {
+        self.connections().iter().any(|row| row["users"] != "")
+    }
+}
+
+/// The network before a host.
+pub struct Tap {
+    pub address: String,
+    state: Arc<Mutex<Tapped>>,
+}
+
+#[derive(Default)]
+struct Tapped {
+    heard: Vec<u8>,
+    connections: usize,
+    /// So many of the first connections lose the host's answers.
+    deaf: usize,
+}
+
+impl Tap {
+    pub fn before(host: &Host) -> Tap {
+        let tap = Tap { address: address(), state: Arc::default() };
+        let listener = TcpListener::bind(&tap.address).expect("a port");
+        let (host, state) = (host.address.clone(), Arc::clone(&tap.state));
+        std::thread::spawn(move || {
+            for (number, near) in listener.incoming().flatten().enumerate() {
+                state.lock().expect("the tap").connections += 1;
+                let Ok(far) = TcpStream::connect(&host) else { continue };
+                let copy = |stream: &TcpStream| stream.try_clone().expect("a copy");
+                pass(copy(&near), copy(&far), usize::MAX, Arc::clone(&state));
+                pass(far, near, number, Arc::clone(&state));
+            }
+        });
+        tap
+    }
+
+    /// All bytes that passed, in both directions.
+    pub fn heard(&self) -> Vec<u8> {
+        self.state.lock().expect("the tap").heard.clone()
+    }
+
+    /// From now on, the connections that there are lose all answers. New ones work.
+    pub fn lose_answers(&self) {
+        let mut state = self.state.lock().expect("the tap");
+        state.deaf = state.connections;
+    }
+}
+
+fn pass(mut from: TcpStream, mut to: TcpStream, number: usize, state: Arc<Mutex<Tapped>>) {
+    std::thread::spawn(move || {
+        let mut bytes = [0; 4096];
+        while let Ok(length @ 1..) = from.read(&mut bytes) {
+            let mut state = state.lock().expect("the tap");
+            state.heard.extend(&bytes[..length]);
+            if number >= state.deaf {
+                let _ = to.write_all(&bytes[..length]);
+            }
+        }
+        let _ = to.shutdown(Shutdown::Write);
+    });
+}
+
+/// The line for a new client of the token with this configuration. `more`: further words for `serve enroll`.
+pub fn invite(config: &Path, name: &str, addresses: &[&str], more: &[&str]) -> String {
+    let line = answer(config, &[&["serve", "enroll", name, "--hosts", &addresses.join(",")], more].concat());
+    line["line"].as_str().expect("a line").to_owned()
+}
+
+/// Makes a client of these hosts, the first of which invites it. Returns its configuration.
+pub fn enroll(hosts: &[&Host], name: &str, more: &[&str]) -> PathBuf {
+    let addresses: Vec<&str> = hosts.iter().map(|host| &*host.address).collect();
+    let config = hosts[0].config.with_file_name(name).join("config.toml");
+    answer(&config, &["enroll", &invite(&hosts[0].config, name, &addresses, more)]);
+    config
+}
+
+/// Another copy of the library, as a program on a client has it.
+pub fn program(client: &Path) -> Module {
+    static COUNT: AtomicU32 = AtomicU32::new(0);
+    let copy = client.with_file_name(format!("library-{}.so", COUNT.fetch_add(1, Ordering::Relaxed)));
+    std::fs::copy(module_path(), &copy).expect("a copy of the library");
+    let module = Module::load_from(&copy);
+    module.initialize(client).expect("C_Initialize");
+    module
+}

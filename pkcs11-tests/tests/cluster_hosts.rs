@@ -1,0 +1,202 @@
+//! Programs on other machines and the hosts of a cluster: each host has a file of its own, which may be behind the others.
+
+#[allow(dead_code)]
+#[path = "cluster/hosts.rs"]
+mod hosts;
+
+use cryptoki_sys::*;
+use hosts::{A, B, C, Hosts, soon};
+use pkcs11_tests::keys::{P256, bytes, number, sign, yes};
+use pkcs11_tests::network::{Host, Tap, answer, enroll, program, refusal};
+use pkcs11_tests::{Module, PIN, RW, Result};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+struct Cluster {
+    services: Vec<Host>,
+    hosts: Hosts,
+}
+
+impl Cluster {
+    /// A and B, whose changes wait for etcd.
+    fn of_two() -> Cluster {
+        let mut cluster = Cluster { services: Vec::new(), hosts: Hosts::founded(&[]) };
+        cluster.serve(A);
+        cluster.add(B, "b");
+        cluster
+    }
+
+    fn serve(&mut self, host: usize) {
+        self.services.push(Host::start(&self.hosts.alone(host, "background = false")));
+    }
+
+    fn add(&mut self, host: usize, name: &str) {
+        self.hosts.join(host, name);
+        self.hosts.start_agent(host);
+        self.serve(host);
+    }
+
+    /// A client that all hosts have heard of.
+    fn enroll(&self, name: &str) -> PathBuf {
+        let client = enroll(&self.services.iter().collect::<Vec<_>>(), name, &[]);
+        let lists = |host: &Host| answer(&host.config, &["serve", "clients"]);
+        soon("all know it", || {
+            self.services.iter().all(|host| lists(host) == lists(&self.services[A])).then_some(())
+        });
+        client
+    }
+
+    /// A program that is logged in, its session, and the host that it prefers.
+    fn program(&self, client: &Path) -> (Module, CK_SESSION_HANDLE, usize) {
+        let logins = |host: &Host| host.connections().iter().filter(|row| row["users"] != "").count();
+        let before: Vec<usize> = self.services.iter().map(logins).collect();
+        let module = program(client);
+        let session = module.user();
+        let host = self.services.iter().zip(before).position(|(host, before)| logins(host) > before);
+        (module, session, host.expect("its host"))
+    }
+
+    /// How many private keys with this label a host's file has.
+    fn keys(&self, host: usize, label: &str) -> usize {
+        let listed = answer(&self.services[host].config, &["key", "list"]);
+        let is_it =
+            |key: &&serde_json::Value| key["label"] == label && key["class"].to_string().contains("private");
+        listed["keys"].as_array().expect("keys").iter().filter(is_it).count()
+    }
+}
+
+fn read(config: &Path) -> String {
+    std::fs::read_to_string(config).expect("a configuration")
+}
+
+fn pair(module: &Module, session: CK_SESSION_HANDLE, label: &str) -> Result<CK_OBJECT_HANDLE> {
+    let own = [yes(CKA_TOKEN), bytes(CKA_LABEL, label.as_bytes())];
+    let public = [&own[..], &[bytes(CKA_EC_PARAMS, P256)]].concat();
+    Ok(module.generate_pair(session, CKM_EC_KEY_PAIR_GEN, &public, &own)?.private)
+}
+
+fn find(module: &Module, session: CK_SESSION_HANDLE, label: &str) -> Vec<CK_OBJECT_HANDLE> {
+    module
+        .find(session, &[bytes(CKA_LABEL, label.as_bytes()), number(CKA_CLASS, CKO_PRIVATE_KEY)])
+        .expect("a search")
+}
+
+#[test]
+fn what_one_session_does_the_next_call_sees_at_whichever_host() {
+    let mut cluster = Cluster::of_two();
+    let (module, session, home) = cluster.program(&cluster.enroll("web1"));
+    // The other host hears of everything late.
+    cluster.hosts.wires[1 - home].slow(Duration::from_millis(100));
+    let everywhere = |key, expected: &[CK_RV]| {
+        std::thread::scope(|scope| {
+            for _ in 0..6 {
+                let (module, session) = (&module, module.session(RW).expect("a session"));
+                scope.spawn(move || {
+                    (0..20).for_each(|_| assert!(expected.contains(&sign(module, session, key))))
+                });
+            }
+        })
+    };
+    for round in 0..4 {
+        let key = pair(&module, session, "brief").expect("a pair");
+        everywhere(key, &[CKR_OK]);
+        if round == 2 {
+            // The user gets new keys, which the other host must have before it takes the new ticket.
+            module.set_pin(session, PIN, b"their-own-1").expect("C_SetPIN");
+            everywhere(key, &[CKR_OK]);
+        }
+        module.destroy(session, key).expect("C_DestroyObject");
+        everywhere(key, &[CKR_KEY_HANDLE_INVALID, CKR_OBJECT_HANDLE_INVALID]);
+    }
+    assert!(cluster.services[1 - home].calls() > 20, "both hosts worked");
+    let key = pair(&module, session, "last").expect("a pair");
+    cluster.services[home].kill();
+    assert_eq!((find(&module, session, "last"), sign(&module, session, key)), (vec![key], CKR_OK));
+}
+
+#[test]
+fn a_key_whose_answer_was_lost_is_found_and_none_is_made_twice() {
+    let mut cluster = Cluster::of_two();
+    let client = cluster.enroll("web1");
+    let (taps, direct) = ([A, B].map(|host| Tap::before(&cluster.services[host])), read(&client));
+    let through =
+        |text: String, host: usize| text.replace(&cluster.services[host].address, &taps[host].address);
+    let tapped = client.with_file_name("tapped.toml");
+    std::fs::write(&tapped, [A, B].into_iter().fold(direct, through)).expect("a configuration");
+    let (module, session, home) = cluster.program(&tapped);
+    taps[home].lose_answers();
+    let key = std::thread::scope(|scope| {
+        let made = scope.spawn(|| pair(&module, session, "answer lost"));
+        soon("the other has it", || (cluster.keys(1 - home, "answer lost") == 1).then_some(()));
+        cluster.services[home].kill();
+        made.join().expect("the call").expect("the key")
+    });
+    assert_eq!((find(&module, session, "answer lost"), sign(&module, session, key)), (vec![key], CKR_OK));
+    cluster.services[home].restart(&[]);
+
+    // A host that hangs may make the key later, so the other one must not.
+    let (module, session, home) = cluster.program(&client);
+    cluster.services[home].service().hang();
+    assert_eq!(pair(&module, session, "unheard"), Err(CKR_PENDING));
+    assert_eq!(cluster.keys(1 - home, "unheard"), 0);
+    cluster.services[home].service().signal(libc::SIGCONT);
+    soon("it appears", || (find(&module, session, "unheard").len() == 1).then_some(()));
+    cluster.hosts.same(&[A, B]);
+    assert_eq!([cluster.keys(home, "answer lost"), cluster.keys(home, "unheard")], [1, 1]);
+}
+
+#[test]
+fn a_host_that_is_cut_off_is_left_and_all_that_reads_works_without_etcd() {
+    let mut cluster = Cluster::of_two();
+    let client = cluster.enroll("web1");
+    let (module, session, home) = cluster.program(&client);
+    cluster.hosts.cut(home);
+    assert!(refusal(&client, &["serve", "status"]).contains("cut off"));
+    let key = pair(&module, session, "elsewhere").expect("the other host makes it");
+    assert_eq!((find(&module, session, "elsewhere"), sign(&module, session, key)), (vec![key], CKR_OK));
+    cluster.hosts.mend(home);
+    soon("it has the key", || (cluster.keys(home, "elsewhere") == 1).then_some(()));
+
+    [A, B].into_iter().for_each(|host| cluster.hosts.cut(host));
+    assert_eq!(pair(&module, session, "refused"), Err(CKR_TOKEN_WRITE_PROTECTED));
+    for host in [A, B] {
+        cluster.services[host].restart(&[]);
+        cluster.services[1 - host].kill();
+        assert_eq!(sign(&module, session, key), CKR_OK);
+    }
+    let later = program(&client);
+    assert_eq!(sign(&later, later.user(), key), CKR_OK);
+}
+
+/// Threat model, "Clients on other machines": a removed host with its keys
+#[test]
+fn clients_learn_of_new_and_removed_hosts_and_hosts_of_revoked_clients() {
+    let mut cluster = Cluster::of_two();
+    let client = cluster.enroll("web1");
+    cluster.add(C, "c");
+    let text = read(&client);
+    let with_third = text.replace("\"]", &format!("\", \"tls:{}\"]", cluster.services[C].address));
+    std::fs::write(&client, with_third).expect("its configuration");
+    assert!(refusal(&client, &["serve", "status"]).contains("strongroom enroll --update"));
+    cluster.hosts.all_the_same();
+    assert_eq!(answer(&client, &["enroll", "--update"])["added"], 1);
+    let hosts = answer(&client, &["serve", "status"])["hosts"].take();
+    assert_eq!([A, B, C].map(|host| hosts[host]["member"].as_str()), ["a", "b", "c"].map(Some));
+
+    let other = cluster.enroll("web2");
+    let (_module, _, home) = cluster.program(&other);
+    answer(&cluster.services[if home == A { B } else { A }].config, &["serve", "revoke", "web2"]);
+    soon("its connection ends", || cluster.services[home].connections().is_empty().then_some(()));
+
+    // Whoever took the host over keeps it from hearing of its removal. The client's login outlives the new epoch.
+    let (module, session, _) = cluster.program(&client);
+    let key = pair(&module, session, "site").expect("a pair");
+    cluster.hosts.all_the_same();
+    cluster.hosts.kill_agent(B);
+    cluster.hosts.strongroom(A, &["cluster", "remove", "b"], "");
+    assert_eq!(answer(&client, &["serve", "status"])["hosts"][B]["state"], "answers");
+    assert_eq!(answer(&client, &["enroll", "--update"])["removed"], 1);
+    assert!(refusal(&client, &["serve", "status"]).contains("none of the hosts that this client knows"));
+    cluster.services.iter_mut().for_each(|host| host.restart(&[]));
+    assert_eq!((sign(&module, session, key), cluster.services[B].calls()), (CKR_OK, 0));
+}

@@ -1,0 +1,376 @@
+//! Programs on other machines: how these become clients and cease to be, and whom both ends believe. Where a test has several
+//! hosts, they are services on one token's file; `cluster_hosts` has those of a cluster.
+
+use cryptoki_sys::*;
+use pkcs11_tests::clock::under_clock;
+use pkcs11_tests::forked::Child;
+use pkcs11_tests::keys::{bytes, number, sign, yes};
+use pkcs11_tests::network::{Host, Tap, answer, enroll, invite, program, refusal, soon, strongroom};
+use pkcs11_tests::params::mechanism;
+use pkcs11_tests::{Module, PIN, RW, SO_PIN, call, cheap_config, check, make_user};
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::ptr::null_mut;
+
+/// A token with the user's key `site`, and its hosts.
+struct Site {
+    hosts: Vec<Host>,
+    config: PathBuf,
+    folder: tempfile::TempDir,
+}
+
+impl Site {
+    fn new(hosts: usize) -> Site {
+        let (folder, config) = cheap_config();
+        answer(&config, &["cluster", "activate"]);
+        make_user(&config, "user", PIN);
+        answer(&config, &["key", "create", "site"]);
+        Site { hosts: (0..hosts).map(|_| Host::start(&config)).collect(), config, folder }
+    }
+
+    fn enroll(&self, name: &str, more: &[&str]) -> PathBuf {
+        enroll(&self.hosts.iter().collect::<Vec<_>>(), name, more)
+    }
+
+    fn invite(&self, name: &str) -> String {
+        invite(&self.config, name, &[&self.hosts[0].address], &[])
+    }
+
+    /// The configuration of a machine that has none yet.
+    fn machine(&self, name: &str) -> PathBuf {
+        self.folder.path().join(name).join("config.toml")
+    }
+
+    /// The place of the one host that has connections.
+    fn in_use(&self) -> usize {
+        let used = |host: &usize| self.hosts[*host].service.is_some() && self.hosts[*host].calls() > 0;
+        let used: Vec<usize> = (0..self.hosts.len()).filter(used).collect();
+        assert_eq!(used.len(), 1, "one thread needs one host");
+        used[0]
+    }
+}
+
+/// A program that is logged in, with its session and the key.
+fn signer(client: &Path) -> (Module, CK_SESSION_HANDLE, CK_OBJECT_HANDLE) {
+    let module = program(client);
+    let session = module.user();
+    let found = module.find(session, &[bytes(CKA_LABEL, b"site"), number(CKA_CLASS, CKO_PRIVATE_KEY)]);
+    (module, session, found.expect("a search")[0])
+}
+
+fn identity(client: &Path) -> PathBuf {
+    client.with_file_name("client-0.pem")
+}
+
+fn has(text: &str, wanted: &str) {
+    assert!(text.contains(wanted), "no {wanted:?} in: {text}");
+}
+
+#[test]
+fn one_line_makes_a_client_whose_programs_and_commands_work() {
+    let site = Site::new(1);
+    let client = site.enroll("web1", &[]);
+    let mode = std::os::unix::fs::MetadataExt::mode(&std::fs::metadata(identity(&client)).expect("its key"));
+    assert_eq!(mode & 0o777, 0o600);
+    let (module, session, key) = signer(&client);
+    assert_eq!(sign(&module, session, key), CKR_OK);
+    assert_eq!(site.hosts[0].connections()[0]["account"], "client web1");
+    answer(&client, &["key", "create", "second"]);
+    assert_eq!(answer(&client, &["key", "list"]), answer(&site.config, &["key", "list"]));
+    let host = &answer(&client, &["serve", "status"])["hosts"][0];
+    assert!(host["state"] == "answers" && host["milliseconds"].as_f64() > Some(0.0), "{host}");
+    has(&answer(&client, &["doctor", "--quick"]).to_string(), "answers in ");
+    assert_eq!(answer(&site.config, &["serve", "clients"])["clients"][0]["state"], "enrolled");
+    let log = strongroom(&site.config, &["audit", "list"]).output().expect("the log").stdout;
+    let log = String::from_utf8_lossy(&log);
+    ["client-invited", "client-enrolled", "web1[127."].iter().for_each(|entry| has(&log, entry));
+    answer(&site.config, &["verify"]);
+}
+
+#[test]
+fn a_machine_keeps_the_token_that_it_has() {
+    let site = Site::new(1);
+    let machine = site.machine("laptop");
+    std::fs::create_dir(site.folder.path().join("laptop")).expect("a folder");
+    std::fs::write(&machine, "# Nothing yet.").expect("a configuration");
+    let own = answer(&machine, &["cluster", "activate"])["serial"].take();
+    assert_eq!(
+        answer(&machine, &["enroll", &format!("strongroom enroll {}", site.invite("laptop"))])["slot"],
+        1
+    );
+    assert_eq!(answer(&machine, &["status"])["serial"], own);
+    assert_eq!(
+        answer(&machine, &["status", "--slot", "1"])["serial"],
+        answer(&site.config, &["status"])["serial"]
+    );
+}
+
+/// Threat model, "Clients on other machines": the line that `serve enroll` printed
+#[test]
+fn a_line_works_once_and_for_an_hour() {
+    let mut site = Site::new(1);
+    let (replaced, line, old) = (site.invite("web1"), site.invite("web1"), site.invite("web2"));
+    let (first, second) = (site.machine("first"), site.machine("second"));
+    has(&refusal(&first, &["enroll", &replaced]), "another one took its place");
+    has(&refusal(&first, &["enroll", &line[..line.len() - 1]]), "it was cut");
+    has(&refusal(Path::new("/proc/none/config.toml"), &["enroll", &line]), "cannot be written");
+    answer(&first, &["enroll", &line]);
+    has(&refusal(&second, &["enroll", &line]), "used already");
+    has(
+        &refusal(&site.config, &["serve", "enroll", "web1", "--hosts", "a:1"]),
+        "There is a client web1 already",
+    );
+    has(&refusal(&site.config, &["serve", "enroll", "web3", "--hosts", "a:1", "--users", "x"]), "no user x");
+    site.hosts[0].restart(&under_clock("+61m"));
+    has(&refusal(&second, &["enroll", &old]), "too old");
+    assert!(!second.exists() && !identity(&second).exists());
+    answer(&first, &["key", "list"]);
+}
+
+/// Threat model, "Clients on other machines": a client's key
+#[test]
+fn a_client_reaches_its_own_users_and_slot_only() {
+    let site = Site::new(0);
+    let text = std::fs::read_to_string(&site.config).expect("configuration");
+    std::fs::write(&site.config, text + "[[slot]]\npath = \"other.db\"\n").expect("configuration");
+    answer(&site.config, &["cluster", "activate", "--slot", "1"]);
+    make_user(&site.config, "web", b"of-the-web");
+    let host = Host::start(&site.config);
+    let client = enroll(&[&host], "web1", &["--users", "web"]);
+    let module = program(&client);
+    let session = module.session(RW).expect("a session");
+    for _ in 0..6 {
+        assert_eq!(module.login_user(session, CKU_USER, b"user", b"a guess"), Err(CKR_ACTION_PROHIBITED));
+    }
+    assert!(module.login(session, CKU_SO, SO_PIN).is_err());
+    assert_eq!(module.login(session, CKU_USER, b"of-the-web"), Ok(()));
+    assert_eq!(call!(module, C_CloseAllSessions, 0), CKR_OK);
+    assert!(module.init_token(SO_PIN).is_err());
+    answer(&site.config, &["key", "list"]);
+    // The command's request to open slot 1, after a handshake for slot 0.
+    let open = [&[0x82, 17, 0, 0, 0, 0xa2][..], b"\x64call\x64open\x64slot\x01"].concat();
+    let refused = by_openssl(&host, &identity(&client), &open, 12);
+    assert!(refused.windows(5).any(|word| word == b"error"), "{refused:?}");
+    // A user who is gone leaves a list that is not empty, and another one of that name is not in it.
+    answer(&site.config, &["user", "delete", "web"]);
+    make_user(&site.config, "web", b"of-the-web");
+    let module = program(&client);
+    let session = module.session(RW).expect("a session");
+    assert!([&b"web:of-the-web"[..], PIN].iter().all(|pin| module.login(session, CKU_USER, pin).is_err()));
+}
+
+/// Sends these bytes with the key and the certificate in this file. Returns at most so many bytes of the answer.
+fn by_openssl(host: &Host, identity: &Path, sent: &[u8], most: u64) -> Vec<u8> {
+    let mut openssl = Command::new("openssl");
+    openssl
+        .args(["s_client", "-quiet", "-servername", "slot-0", "-connect", &host.address, "-cert"])
+        .arg(identity);
+    let mut openssl =
+        openssl.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().expect("openssl");
+    let (mut answer, _) = (Vec::new(), openssl.stdin.as_mut().expect("its input").write_all(sent));
+    openssl.stdout.take().expect("its output").take(most).read_to_end(&mut answer).expect("an answer");
+    openssl.kill().and_then(|()| openssl.wait()).expect("its end");
+    answer
+}
+
+#[test]
+fn only_the_certificate_that_the_token_has_counts() {
+    let (site, other) = (Site::new(1), Site::new(1));
+    let (web1, web2, stranger) =
+        (site.enroll("web1", &[]), site.enroll("web2", &[]), other.enroll("web1", &[]));
+    let greets = |identity: &Path, version: u8| {
+        by_openssl(&site.hosts[0], identity, &[&[version][..], &[0; 24]].concat(), 1)
+    };
+    assert_eq!(greets(&identity(&web1), 0x81), [0x81]);
+    assert_eq!(greets(&identity(&web1), 0x83), [0x81], "a client of the next release");
+    assert_eq!(greets(&identity(&web1), 0), [0; 0], "p11-kit's protocol is for the socket");
+    assert_eq!(greets(&identity(&stranger), 0x81), [0; 0], "a client of another token");
+    let forged = site.folder.path().join("forged.pem");
+    let mut openssl = Command::new("openssl");
+    let made = openssl.args(["req", "-x509", "-subj", "/CN=web1", "-key"]).arg(identity(&web2)).output();
+    let text = [made.expect("openssl").stdout, std::fs::read(identity(&web2)).expect("its key")].concat();
+    assert!(text.starts_with(b"-----BEGIN CERTIFICATE"));
+    std::fs::write(&forged, text).expect("a file");
+    assert_eq!(greets(&forged, 0x81), [0; 0], "its own key, with the name of another");
+    // The certificate of another client, without its key.
+    let [own, others] =
+        [&web2, &web1].map(|client| std::fs::read_to_string(identity(client)).expect("a file"));
+    let from_certificate = |text: &str| text.find("-----BEGIN CERTIFICATE").expect("a certificate");
+    let mixed = [&own[..from_certificate(&own)], &others[from_certificate(&others)..]].concat();
+    std::fs::write(identity(&web2), mixed).expect("a file");
+    has(&refusal(&web2, &["status"]), "cannot be reached");
+}
+
+#[test]
+fn a_certificate_that_has_expired_counts_no_more() {
+    let mut site = Site::new(1);
+    let client = site.enroll("build", &["--for", "30d"]);
+    answer(&client, &["key", "list"]);
+    site.hosts[0].restart(&under_clock("+31d"));
+    has(&refusal(&client, &["key", "list"]), "certificate has expired");
+}
+
+#[test]
+fn a_revoked_client_is_hung_up_on_and_no_backup_brings_it_back() {
+    let site = Site::new(2);
+    let (revoked, stays) = (site.enroll("web1", &[]), site.enroll("web2", &[]));
+    let (backup, passphrase) = (site.folder.path().join("backup"), site.folder.path().join("passphrase"));
+    std::fs::write(&passphrase, "a long passphrase for the backup").expect("a file");
+    let [backup, passphrase] = [&backup, &passphrase].map(|path| path.to_str().expect("text"));
+    answer(&site.config, &["backup", "create", "--out", backup, "--passphrase-file", passphrase]);
+    let (module, session, key) = signer(&revoked);
+    assert_eq!(sign(&module, session, key), CKR_OK);
+    answer(&site.config, &["serve", "revoke", "web1"]);
+    soon("its connections end", || site.hosts.iter().all(|host| host.connections().is_empty()));
+    has(&refusal(&revoked, &["key", "list"]), "this client was revoked");
+    let later = site.enroll("web3", &[]);
+    answer(&site.config, &["backup", "restore", backup, "--passphrase-file", passphrase]);
+    has(&refusal(&revoked, &["key", "list"]), "this client was revoked");
+    [stays, later].iter().for_each(|client| drop(answer(client, &["key", "list"])));
+    let (_folder, elsewhere) = cheap_config();
+    answer(&elsewhere, &["backup", "restore", backup, "--passphrase-file", passphrase]);
+    assert_eq!(answer(&elsewhere, &["serve", "clients"])["clients"], serde_json::json!([]));
+    [&site.config, &elsewhere].iter().for_each(|config| drop(answer(config, &["verify"])));
+    // A new line brings the machine back, and its program logs in anew.
+    let before = std::fs::read(&revoked).expect("its configuration");
+    answer(&revoked, &["enroll", &site.invite("web1")]);
+    assert_eq!(std::fs::read(&revoked).expect("its configuration"), before);
+    assert_eq!(sign(&module, session, key), CKR_USER_NOT_LOGGED_IN);
+    assert_eq!(module.login(session, CKU_USER, PIN), Ok(()));
+    assert_eq!(sign(&module, session, key), CKR_OK);
+}
+
+/// Threat model, "Clients on other machines": the network between clients and hosts
+#[test]
+fn the_network_learns_nothing_and_cannot_pose_as_a_host() {
+    let (site, other) = (Site::new(1), Site::new(1));
+    let tap = Tap::before(&site.hosts[0]);
+    let client = site.machine("web1");
+    answer(&client, &["enroll", &invite(&site.config, "web1", &[&tap.address], &[])]);
+    let (module, session, key) = signer(&client);
+    assert_eq!(sign(&module, session, key), CKR_OK);
+    let heard = tap.heard();
+    assert!(heard.len() > 2000);
+    assert!([PIN, b"C_Sign", b"web1"].iter().all(|word| memchr::memmem::find(&heard, word).is_none()));
+    for nonsense in
+        [&heard[..], b"GET / HTTP/1.0\r\n\r\n", &[0x81; 25], &[0xfe, b'u'], &[0x16, 3, 1, 0xff, 0xff]]
+    {
+        let mut stream = TcpStream::connect(&site.hosts[0].address).expect("the host");
+        let _ = stream.write_all(nonsense).and_then(|()| stream.shutdown(std::net::Shutdown::Write));
+        let _ = stream.read_to_end(&mut Vec::new());
+    }
+    assert_eq!((sign(&module, session, key), site.hosts[0].connections().len()), (CKR_OK, 1));
+    let line = site.invite("web2").replace(&site.hosts[0].address, &other.hosts[0].address);
+    has(&refusal(&site.machine("web2"), &["enroll", &line]), "none of the hosts that this client knows");
+    let text = std::fs::read_to_string(&client).expect("its configuration");
+    std::fs::write(&client, text.replace(&tap.address, &other.hosts[0].address)).expect("its configuration");
+    has(&refusal(&client, &["key", "list"]), "none of the hosts that this client knows");
+    assert_eq!(program(&client).session(RW), Err(CKR_TOKEN_NOT_PRESENT));
+}
+
+#[test]
+fn one_host_alone_is_outlived_and_found_late() {
+    let mut site = Site::new(1);
+    let client = site.enroll("web1", &[]);
+    let (module, session, key) = signer(&client);
+    site.hosts[0].kill();
+    let late = program(&client);
+    let mut slot = CK_SLOT_INFO::default();
+    assert_eq!((call!(late, C_GetSlotInfo, 0, &mut slot), slot.flags & CKF_TOKEN_PRESENT), (CKR_OK, 0));
+    has(&refusal(&client, &["serve", "status"]), "no answer");
+    site.hosts[0].restart(&[]);
+    assert_eq!(sign(&module, session, key), CKR_OK);
+    assert_eq!((call!(late, C_GetSlotInfo, 0, &mut slot), slot.flags & CKF_TOKEN_PRESENT), (CKR_OK, 1));
+    assert_eq!(sign(&late, late.user(), key), CKR_OK);
+}
+
+#[test]
+fn a_program_goes_on_at_the_next_host_when_one_dies_or_hangs() {
+    let mut site = Site::new(3);
+    let client = site.enroll("web1", &[]);
+    let (module, session, key) = signer(&client);
+    let open =
+        module.create(session, &[number(CKA_CLASS, CKO_DATA), bytes(CKA_VALUE, b"open")]).expect("an object");
+    let secret = module.aes(session);
+    let (mut part, mut signature, mut length) = ([7; 100], [0; 64], 64);
+    assert_eq!(call!(module, C_SignInit, session, &mut mechanism(CKM_ECDSA_SHA256), key), CKR_OK);
+    assert_eq!(call!(module, C_SignUpdate, session, part.as_mut_ptr(), 100), CKR_OK);
+    let first = site.in_use();
+    site.hosts[first].kill();
+    assert_eq!(call!(module, C_SignFinal, session, signature.as_mut_ptr(), &mut length), CKR_OK);
+    assert_eq!(module.attribute(session, open, CKA_VALUE).as_deref(), Ok(&b"open"[..]));
+    assert_eq!(module.attribute(session, secret, CKA_LABEL), Err(CKR_OBJECT_HANDLE_INVALID));
+    let second = site.in_use();
+    site.hosts[second].service().hang();
+    assert_eq!(sign(&module, session, key), CKR_OK);
+    assert!(Child::start(|| sign(&module, session, key) == CKR_OK).ends_well(), "a child has the login");
+    let states = refusal(&client, &["serve", "status"]);
+    assert_eq!(
+        (states.matches("no answer").count(), states.matches(" answers ").count()),
+        (2, 1),
+        "{states}"
+    );
+    answer(&client, &["key", "list"]);
+    site.hosts[first].restart(&[]);
+    soon("it goes back to the host that it prefers", || {
+        sign(&module, session, key) == CKR_OK && site.hosts[first].calls() > 0
+    });
+}
+
+/// Runs `work` in several threads, each with a session of its own, until all hosts have a login.
+fn at_all_hosts(site: &Site, module: &Module, work: impl Fn(CK_SESSION_HANDLE) + Sync) {
+    soon("all hosts work", || {
+        std::thread::scope(|scope| {
+            for _ in 0..8 {
+                let (session, work) = (module.session(RW).expect("a session"), &work);
+                scope.spawn(move || (0..30).for_each(|_| work(session)));
+            }
+        });
+        site.hosts.iter().all(Host::has_login)
+    });
+}
+
+#[test]
+fn threads_are_spread_and_all_see_the_session_objects() {
+    let site = Site::new(3);
+    let (module, first, key) = signer(&site.enroll("web1", &[]));
+    let made = [number(CKA_VALUE_LEN, 32), yes(CKA_SIGN), bytes(CKA_LABEL, b"in memory")];
+    let in_memory = module.generate(first, CKM_AES_KEY_GEN, &made).expect("a session key");
+    at_all_hosts(&site, &module, |session| {
+        assert_eq!(sign(&module, session, key), CKR_OK);
+        // A search in the middle of an operation.
+        let (mut data, mut result, mut length) = ([7; 32], [0; 64], 64);
+        assert_eq!(call!(module, C_SignInit, session, &mut mechanism(CKM_ECDSA_SHA256), key), CKR_OK);
+        assert_eq!(call!(module, C_SignUpdate, session, data.as_mut_ptr(), 32), CKR_OK);
+        assert_eq!(module.find(session, &[bytes(CKA_LABEL, b"in memory")]), Ok(vec![in_memory]));
+        assert_eq!(call!(module, C_SignFinal, session, result.as_mut_ptr(), &mut length), CKR_OK);
+        assert_eq!(call!(module, C_SignInit, session, &mut mechanism(CKM_AES_CMAC), in_memory), CKR_OK);
+        assert_eq!(
+            call!(module, C_Sign, session, data.as_mut_ptr(), 32, result.as_mut_ptr(), &mut length),
+            CKR_OK
+        );
+    });
+    assert_eq!(call!(module, C_Logout, first), CKR_OK);
+    assert!(!site.hosts.iter().any(Host::has_login), "a logout is for all hosts");
+    assert_eq!(module.login(first, CKU_USER, PIN), Ok(()));
+    at_all_hosts(&site, &module, |session| assert_eq!(sign(&module, session, key), CKR_OK));
+    check(call!(module, C_Finalize, null_mut())).expect("C_Finalize");
+    soon("its connections end", || site.hosts.iter().all(|host| host.connections().is_empty()));
+}
+
+#[test]
+fn a_login_that_is_ended_at_one_host_ends_at_all() {
+    let mut site = Site::new(2);
+    let (module, session, key) = signer(&site.enroll("web1", &[]));
+    let used = site.in_use();
+    assert_eq!(site.hosts[1 - used].serve(&["logout", "user"])["logins"], 0);
+    soon("it ends", || sign(&module, session, key) == CKR_USER_NOT_LOGGED_IN);
+    assert_eq!(module.login(session, CKU_USER, PIN), Ok(()));
+    site.hosts[used].kill();
+    assert_eq!(sign(&module, session, key), CKR_OK, "the new login goes on");
+    site.hosts[1 - used].serve(&["logout", "user"]);
+    site.hosts.iter_mut().for_each(|host| host.restart(&[]));
+    assert_eq!(sign(&module, session, key), CKR_USER_NOT_LOGGED_IN, "its ticket is of no use");
+}

@@ -1,0 +1,95 @@
+//! Where a slot's token is: at a socket of this host, or on other hosts.
+
+use std::fmt;
+use std::path::PathBuf;
+
+/// The most hosts that a slot names.
+pub const MOST_HOSTS: usize = 16;
+
+/// Where a service listens.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Address {
+    Unix(PathBuf),
+    /// `HOST:PORT`.
+    Tls(String),
+}
+
+impl Address {
+    /// `None` unless the text is `HOST:PORT`. An IPv6 address stands in brackets.
+    pub fn tls(text: &str) -> Option<Address> {
+        let (host, port) = text.rsplit_once(':')?;
+        let is_name =
+            !host.is_empty() && host.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c));
+        let has_port = port.parse::<u16>().is_ok_and(|port| port > 0);
+        let is_right = has_port && (is_name || text.parse::<std::net::SocketAddr>().is_ok());
+        is_right.then(|| Address::Tls(text.to_owned()))
+    }
+
+    /// The address as a configuration has it.
+    pub fn with_scheme(&self) -> String {
+        match self {
+            Address::Unix(_) => format!("unix:{self}"),
+            Address::Tls(_) => format!("tls:{self}"),
+        }
+    }
+}
+
+impl fmt::Display for Address {
+    fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Address::Unix(path) => path.display().fmt(to),
+            Address::Tls(host) => host.fmt(to),
+        }
+    }
+}
+
+/// A slot whose token is at a service: a `[[slot]]` of the configuration with `service`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RemoteSlot {
+    /// `id`: the slot number that programs see.
+    pub id: u64,
+    /// `service`: one socket, or 1 to [`MOST_HOSTS`] hosts.
+    pub service: Vec<Address>,
+    /// `service_account`: the Unix account that a socket's service runs as, by name or number. Absent: any.
+    pub account: Option<String>,
+    /// `service_identity`: the file that `strongroom enroll` wrote. Slots at hosts have one, and slots at sockets none.
+    pub identity: Option<PathBuf>,
+    /// `service_slot`: the slot's number there. Default 0.
+    pub theirs: u64,
+}
+
+impl RemoteSlot {
+    pub fn is_at_hosts(&self) -> bool {
+        self.identity.is_some()
+    }
+
+    /// The addresses, for people.
+    pub fn place(&self) -> String {
+        self.service.iter().map(Address::to_string).collect::<Vec<_>>().join(", ")
+    }
+
+    /// The same slot at one of its addresses.
+    pub fn only_at(&self, address: &Address) -> RemoteSlot {
+        RemoteSlot { service: vec![address.clone()], ..self.clone() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_host_has_a_name_or_a_number_and_a_port() {
+        for right in ["hsm-a:9466", "hsm.example.org:1", "192.0.2.1:9466", "[2001:db8::1]:9466"] {
+            assert_eq!(
+                Address::tls(right).map(|address| address.with_scheme()),
+                Some(format!("tls:{right}"))
+            );
+        }
+        for wrong in
+            ["hsm-a", "hsm-a:", ":9466", "hsm-a:0", "hsm-a:65536", "::1:9466", "//a:1", "a b:1", "a\":1"]
+        {
+            assert_eq!(Address::tls(wrong), None, "{wrong}");
+        }
+    }
+}
