@@ -6,35 +6,33 @@ mod describe;
 pub mod find;
 pub mod generate;
 pub mod import;
+pub mod key_stores;
+mod lifecycle;
+mod list;
+mod method;
+pub mod names;
+mod refusal;
+mod replicate;
+mod result;
 mod rotate;
+pub mod state;
 mod transport;
 mod versions;
 mod wrap;
 
-pub use wrap::written;
-
-pub mod lifecycle;
-pub mod names;
+pub use result::written;
 
 use crate::Run;
 use crate::context::Context;
-use crate::mechanism::key_types;
-use crate::output::{self, Answer, Failure, Outcome};
-use crate::replicate;
-use cryptoki_sys::*;
-use find::{CLASSES, find_one, the_one};
-use lifecycle::{STATE, day};
-use serde::Serialize;
+use crate::output::{Answer, Outcome};
+use find::{find_one, the_one};
+use list::{PAGE, list};
+use refusal::refused_to;
 use serde_json::json;
 use std::io::IsTerminal;
 use std::path::PathBuf;
 use strongroom::error::Error;
-use strongroom::object::Value;
-use strongroom::object::attribute::{
-    AttributeType, CKA_STRONGROOM_GIVEN_BY, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_SHARED_WITH,
-};
-use strongroom::service::command::Session;
-use strongroom::token::Handle;
+use strongroom::object::attribute::CKA_STRONGROOM_OWNER;
 use versions::Only;
 
 #[derive(clap::Subcommand)]
@@ -182,7 +180,7 @@ impl Command {
             Command::Share(sharing) => {
                 let (key, names) = (&sharing.key, sharing.names());
                 let found = the_one(&session, key)?;
-                let owner = lifecycle::text(&session, found, CKA_STRONGROOM_OWNER)?;
+                let owner = state::text(&session, found, CKA_STRONGROOM_OWNER)?;
                 if names.iter().all(|name| *name == owner) {
                     return Ok(key_answer(format!("{key} is {owner}'s own."), key, &names));
                 }
@@ -222,151 +220,4 @@ impl Command {
 
 fn key_answer(sentence: String, key: &str, names: &[String]) -> Answer {
     Answer::done(sentence, json!({ "key": key, "usernames": names }))
-}
-
-fn refused(error: Error, key: &str) -> Failure {
-    match error {
-        Error::ActionProhibited => {
-            Failure::new(format!("Only the owner of {key} may do that; nothing was changed."))
-                .next("`strongroom key list` shows whose it is.")
-        }
-        Error::ArgumentsBad | Error::AttributeValueInvalid => Failure::new("Nothing was changed.")
-            .next("`strongroom user list` shows everyone; keys are for crypto users (CU)."),
-        other => other.into(),
-    }
-}
-
-/// As [`refused`], for a key that was found: its owner may be refused, too.
-fn refused_to(session: &Session, found: Handle, error: Error, key: &str) -> Failure {
-    let owner = lifecycle::text(session, found, CKA_STRONGROOM_OWNER).ok();
-    let is_own = || session.logged_in().ok().flatten().is_some_and(|user| Some(user.name) == owner);
-    match error {
-        Error::ActionProhibited if is_own() => {
-            Failure::new(format!("{key} itself forbids that, also to its owner; nothing was changed."))
-                .next(format!("`strongroom key info {key}` shows what it allows."))
-        }
-        other => refused(other, key),
-    }
-}
-
-#[derive(Serialize)]
-struct Row {
-    label: String,
-    class: &'static str,
-    owner: String,
-    /// Only the owner sees this; empty for others.
-    shared_with: Vec<String>,
-    id: String,
-    state: &'static str,
-    /// Not in `key info`, which says it more exactly.
-    #[serde(rename = "type", skip_serializing_if = "str::is_empty")]
-    kind: &'static str,
-    /// Who gave the key to its owner. Not there if nobody gave any of these keys.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    given_by: Option<String>,
-}
-
-/// The attributes that a [`Row`] is made of. The state's attributes begin at [`STATES`], and CKA_ID comes last.
-const DESCRIBED: [AttributeType; 12] = [
-    CKA_LABEL,
-    CKA_CLASS,
-    CKA_STRONGROOM_OWNER,
-    CKA_STRONGROOM_SHARED_WITH,
-    CKA_UNIQUE_ID,
-    STATE[0],
-    STATE[1],
-    STATE[2],
-    STATE[3],
-    CKA_KEY_TYPE,
-    CKA_STRONGROOM_GIVEN_BY,
-    CKA_ID,
-];
-const STATES: usize = 5;
-const KEY_TYPE: usize = STATES + STATE.len();
-const GIVEN_BY: usize = KEY_TYPE + 1;
-
-fn described(session: &Session, key: Handle) -> Result<Row, Failure> {
-    let mut row = row(&session.attributes(key, DESCRIBED)?, day(0));
-    if row.label.is_empty() {
-        row.label = names::of_unlabelled(session, key)?;
-    }
-    Ok(row)
-}
-
-fn row(values: &[Result<Value, Error>], today: [u8; 8]) -> Row {
-    let text = |at: usize| match values.get(at) {
-        Some(Ok(Value::Bytes(bytes))) => String::from_utf8_lossy(bytes).into_owned(),
-        _ => String::new(),
-    };
-    let class = CLASSES.iter().find(|(_, class)| values.get(1) == Some(&Ok(Value::Ulong(*class))));
-    Row {
-        label: text(0),
-        class: class.map_or("", |(name, _)| name),
-        kind: match values.get(KEY_TYPE) {
-            Some(Ok(Value::Ulong(number))) => key_types(*number).next().unwrap_or("other"),
-            _ => "other",
-        },
-        owner: text(2),
-        given_by: Some(text(GIVEN_BY)).filter(|giver| !giver.is_empty()),
-        shared_with: text(3).lines().map(str::to_owned).collect(),
-        id: text(4),
-        state: lifecycle::state_of(values.get(STATES..).unwrap_or_default(), today),
-    }
-}
-
-/// Gives names to keys without a label, which Java makes, and warns of private keys that Java does not show.
-fn name_unlabelled(session: &Session, rows: &mut [(Row, Vec<u8>)]) -> Result<(), Failure> {
-    if rows.iter().all(|(row, _)| !row.label.is_empty()) {
-        return Ok(());
-    }
-    let is_private = |row: &Row| row.class == CLASSES[0].0;
-    let java_made_some = rows.iter().any(|(row, _)| is_private(row) && row.label.is_empty());
-    let certificates = names::Certificates::of(session)?;
-    let mut hidden = Vec::new();
-    for (row, id) in rows {
-        if row.label.is_empty() {
-            row.label = certificates.name(id);
-        }
-        if java_made_some && is_private(row) && !certificates.has(id) {
-            hidden.push(if row.label.is_empty() { row.id.clone() } else { row.label.clone() });
-        }
-    }
-    if !hidden.is_empty() {
-        hidden.sort();
-        output::notice(format!(
-            "Java does not show {}: it needs a certificate with the key's CKA_ID beside each private key.",
-            hidden.join(", ")
-        ));
-    }
-    Ok(())
-}
-
-/// The most keys that are listed at a terminal, where nobody reads more. A pipe and `--json` get all.
-const PAGE: usize = 10_000;
-
-fn list(session: &Session, filter: &[attributes::Assignment], most: usize) -> Outcome {
-    let today = day(0);
-    let (found, more) = session.list(filter, DESCRIBED, most)?;
-    if more > 0 {
-        output::notice(format!(
-            "{most} of {} objects were looked at. `strongroom key list | less` shows all keys, and \
-             --filter attr.label=NAME those of a name.",
-            most + more
-        ));
-    }
-    let id = |values: &[Result<Value, Error>]| match values.last() {
-        Some(Ok(Value::Bytes(id))) => id.clone(),
-        _ => Vec::new(),
-    };
-    let rows = found.iter().map(|values| (row(values, today), id(values)));
-    let mut rows: Vec<_> = rows.filter(|(row, _)| !row.class.is_empty()).collect();
-    name_unlabelled(session, &mut rows)?;
-    if rows.iter().any(|(row, _)| row.given_by.is_some()) {
-        for (row, _) in &mut rows {
-            row.given_by.get_or_insert_default();
-        }
-    }
-    let place = |row: &Row| CLASSES.iter().position(|(name, _)| *name == row.class);
-    rows.sort_by(|(a, _), (b, _)| (place(a), &a.label, &a.id).cmp(&(place(b), &b.label, &b.id)));
-    Ok(Answer::rows("keys", rows.into_iter().map(|(row, _)| row).collect()))
 }

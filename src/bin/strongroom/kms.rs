@@ -23,16 +23,16 @@ mod work;
 use crate::Run;
 use crate::context::{Context, Person};
 use crate::key::find::text;
-use crate::key::lifecycle;
+use crate::key::key_stores::Settings;
+use crate::key::state;
 use crate::output::{Answer, Failure, Outcome};
 use cryptoki_sys::*;
 use serde::Serialize;
 use serde_json::json;
 use std::path::PathBuf;
-use store::{Settings, Store, View};
+use store::{Store, View};
 use strongroom::error::Error;
 use strongroom::object::Value;
-use strongroom::service::command::Session;
 use strongroom::token::Handle;
 
 #[derive(clap::Subcommand)]
@@ -211,19 +211,6 @@ fn rotate(context: &mut Context, name: &str, out: &Option<PathBuf>, end_old: boo
     ))
 }
 
-pub use store::lists;
-
-/// Refuses a key by which KMS signs its requests: only `rotate-credentials` tells KMS of the new one.
-pub fn must_not_be_credentials(session: &Session, key: Handle) -> Result<(), Failure> {
-    match store::store_of_credentials(session, key)? {
-        None => Ok(()),
-        Some(store) => Err(Failure::new(format!(
-            "With this key AWS KMS signs its requests to the key store {store}; nothing was changed."
-        ))
-        .next(format!("`strongroom kms rotate-credentials {store}` makes new credentials."))),
-    }
-}
-
 /// Why KMS cannot use this key, or could not be its only user, and what to do about it.
 fn misfit(view: &View, key: Handle, name: &str) -> Result<Option<(&'static str, String)>, Failure> {
     let attributes = |kinds: &[u64]| {
@@ -261,7 +248,7 @@ fn misfit(view: &View, key: Handle, name: &str) -> Result<Option<(&'static str, 
     }
     let resume = || format!("`strongroom key resume {name}` ends that.");
     let dates = || format!("`strongroom key set-validity {name}` changes its dates.");
-    Ok(match lifecycle::state_of(&attributes(&lifecycle::STATE)?, lifecycle::day(0)) {
+    Ok(match state::state_of(&attributes(&state::STATE)?, state::day(0)) {
         "suspended" => Some(("it is suspended", resume())),
         "not yet valid" => Some(("it is not valid yet", dates())),
         "expired" => Some(("its last day is over", dates())),

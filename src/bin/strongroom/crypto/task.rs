@@ -3,7 +3,7 @@
 use super::data::Source;
 use super::versions;
 use crate::context::{Context, LoggedIn};
-use crate::key::lifecycle;
+use crate::key::state;
 use crate::output::{Failure, notice, reasons};
 use crate::parameters::Started;
 use cryptoki_sys::*;
@@ -50,8 +50,8 @@ pub type Give<'a> = &'a mut dyn FnMut(&[u8]) -> Result<(), Failure>;
 
 /// The failure to start with a key, with advice if the key's state is the reason.
 pub fn refused(session: &Session, key: u64, error: Error) -> Failure {
-    let values = session.attributes(key, lifecycle::STATE).unwrap_or_default();
-    let next = match (error, lifecycle::state_of(&values, lifecycle::day(0))) {
+    let values = session.attributes(key, state::STATE).unwrap_or_default();
+    let next = match (error, state::state_of(&values, state::day(0))) {
         (Error::KeyFunctionNotPermitted, "suspended") => "its owner ends that: `strongroom key resume KEY`.",
         (Error::KeyFunctionNotPermitted, "not yet valid" | "expired") => {
             "its owner changes its dates: `strongroom key set-validity KEY`."

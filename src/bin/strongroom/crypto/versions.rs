@@ -1,6 +1,6 @@
 //! The versions of a key that was rotated: data and signatures from before are of another one than the key has now.
 
-use crate::key::lifecycle::{read, text};
+use crate::key::state::{read, text};
 use crate::output::Failure;
 use cryptoki_sys::{CKA_LABEL, CKA_UNIQUE_ID};
 use strongroom::mechanism::{Mechanism, Shape};

@@ -1,7 +1,9 @@
 //! `key info` and `key generate-file`: describe a key, and export its public half.
 
+use super::attributes;
 use super::find::called;
-use super::{Row, attributes, described};
+use super::list::{Row, described};
+use super::result::written;
 use crate::context::Context;
 use crate::mechanism::key_types;
 use crate::output::{Answer, Failure, Outcome};
@@ -248,9 +250,5 @@ pub fn public_info(session: &Session, name: &str) -> Result<Vec<u8>, Failure> {
 pub fn export(context: &mut Context, name: &str, path: Option<&Path>) -> Outcome {
     let (_, info) = context.find(|session| public_info(session, name))?;
     let text = pem::encode("PUBLIC KEY", info);
-    super::wrap::written(
-        path,
-        text.into_bytes(),
-        |text| json!({ "key": name, "pem": String::from_utf8_lossy(text) }),
-    )
+    written(path, text.into_bytes(), |text| json!({ "key": name, "pem": String::from_utf8_lossy(text) }))
 }

@@ -12,10 +12,11 @@ pub mod place;
 pub mod read;
 pub mod sound;
 mod ssh;
+mod transport;
+pub mod wrapped;
 
 use super::find;
-use super::transport;
-use super::wrap::{Hashes, KeyTypeClass, Method, Wrapped};
+use super::method::{Hashes, Method};
 use crate::Run;
 use crate::context::Context;
 use crate::output::{Answer, Failure, Outcome};
@@ -29,6 +30,7 @@ use std::path::{Path, PathBuf};
 use strongroom::audit::hex;
 use strongroom::error::Error;
 use strongroom::service::command::Session;
+use wrapped::{KeyTypeClass, Wrapped};
 
 /// Bring in keys that were made elsewhere: `key import FILE` finds out what the file is.
 ///

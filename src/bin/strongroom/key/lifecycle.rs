@@ -1,16 +1,16 @@
 //! The life of a key: its versions and dates, and how it is suspended, resumed and deleted.
 
+use super::attributes;
 use super::find::{find_one, the_one};
+use super::refusal::refused_to;
 use super::rotate::Rotate;
+use super::state::{read, shown, state, text};
 use super::versions::{Meant, Only};
-use super::{attributes, refused_to};
 use crate::ask;
 use crate::output::{Answer, Failure, Outcome};
 use cryptoki_sys::*;
 use serde::Serialize;
 use serde_json::json;
-use std::time::{Duration, SystemTime};
-use strongroom::audit::writable;
 use strongroom::error::Error;
 use strongroom::object::attribute::{
     AttributeType, CKA_STRONGROOM_MADE_AT, CKA_STRONGROOM_RETIRED, CKA_STRONGROOM_SUSPENDED,
@@ -122,52 +122,6 @@ impl Command {
     }
 }
 
-pub fn read(session: &Session, key: Handle, kind: AttributeType) -> Result<Value, Failure> {
-    let value = session.attributes(key, [kind])?.pop();
-    Ok(value.unwrap_or(Err(Error::GeneralError))?)
-}
-
-pub fn text(session: &Session, key: Handle, kind: AttributeType) -> Result<String, Failure> {
-    Ok(String::from_utf8_lossy(&text_bytes(session, key, kind)?).into_owned())
-}
-
-/// The day in UTC that is this many days from now, in the form of CK_DATE.
-pub fn day(days: u32) -> [u8; 8] {
-    let at = SystemTime::now() + Duration::from_secs(u64::from(days) * 86_400);
-    let text = humantime::format_rfc3339_seconds(writable(at)).to_string().replace('-', "");
-    let mut day = *b"00000000";
-    day.copy_from_slice(&text.as_bytes()[..8]);
-    day
-}
-
-/// The attributes that decide a key's state.
-pub const STATE: [AttributeType; 4] =
-    [CKA_STRONGROOM_SUSPENDED, CKA_STRONGROOM_RETIRED, CKA_START_DATE, CKA_END_DATE];
-
-fn state(session: &Session, key: Handle) -> Result<&'static str, Failure> {
-    Ok(state_of(&session.attributes(key, STATE)?, day(0)))
-}
-
-/// The state of a key today. If several apply, the most restrictive one is shown. `values` are those of [`STATE`].
-pub fn state_of(values: &[Result<Value, Error>], today: [u8; 8]) -> &'static str {
-    let is = |at: usize| values.get(at) == Some(&Ok(Value::Bool(true)));
-    let date = |at: usize| match values.get(at) {
-        Some(Ok(Value::Date(date))) => *date,
-        _ => None,
-    };
-    match (date(2), date(3)) {
-        _ if is(0) => "suspended",
-        (Some(first), _) if first > today => "not yet valid",
-        _ if is(1) => "replaced",
-        (_, Some(last)) if last < today => "expired",
-        _ => "in use",
-    }
-}
-
-pub fn text_bytes(session: &Session, key: Handle, kind: AttributeType) -> Result<Vec<u8>, Failure> {
-    Ok(read(session, key, kind)?.bytes().unwrap_or_default().to_vec())
-}
-
 #[derive(Serialize)]
 struct Version {
     version: u64,
@@ -209,12 +163,6 @@ fn suspend(session: &Session, key: &str, suspended: bool, only: Only) -> Outcome
         false => format!("{key} can be used again."),
     };
     Ok(meant.with_versions(Answer::done(sentence, json!({ "key": key, "suspended": suspended }))))
-}
-
-/// A day as YYYY-MM-DD.
-pub fn shown(date: &[u8; 8]) -> String {
-    let text = String::from_utf8_lossy(date);
-    format!("{}-{}-{}", &text[..4], &text[4..6], &text[6..])
 }
 
 /// The public keys of yours that belong to these keys.

@@ -5,8 +5,10 @@
 //! new version waits beside it. In the JSON, `key` is the new version and `old` the earlier one.
 
 use super::find::the_one;
-use super::lifecycle::{day, read, shown, text};
-use super::{described, refused};
+use super::key_stores;
+use super::list::described;
+use super::refusal::refused;
+use super::state::{day, read, shown, text};
 use crate::ask;
 use crate::output::{Answer, Failure, Outcome};
 use cryptoki_sys::*;
@@ -36,7 +38,7 @@ pub struct Rotate {
 impl Rotate {
     pub fn run(&self, session: &Session) -> Outcome {
         let found = the_one(session, &self.key)?;
-        crate::kms::must_not_be_credentials(session, found)?;
+        key_stores::must_not_be_credentials(session, found)?;
         if is(session, found, CKA_STRONGROOM_RETIRED)? {
             return Err(Failure::new(format!(
                 "A newer version took the place of {}; nothing was changed.",
@@ -78,7 +80,7 @@ impl Rotate {
     fn keeps_its_place(&self, session: &Session, key: Handle) -> Result<bool, Failure> {
         if read(session, key, CKA_CLASS)? != Value::Ulong(CKO_PRIVATE_KEY) {
             // The proxy for AWS KMS decrypts with the version that encrypted.
-            return Ok(!crate::kms::lists(session, key)?);
+            return Ok(!key_stores::lists(session, key)?);
         }
         let is_unknown = is(session, key, CKA_SIGN)? && !session.is_certified(key)?;
         Ok(!is_unknown || !ask::is_somebody_there() || self.asked()?)

@@ -3,7 +3,7 @@
 //! A command for the version in place means all versions. With `--only`, or when it names another version, it means that
 //! one alone.
 
-use super::lifecycle::text;
+use super::state::text;
 use crate::output::{Answer, Failure};
 use cryptoki_sys::CKA_LABEL;
 use serde_json::Value;

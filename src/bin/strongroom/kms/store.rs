@@ -8,10 +8,9 @@
 
 use super::credentials::Credentials;
 use crate::key::find::text;
-use crate::key::lifecycle;
+use crate::key::key_stores::{KEY, STORE, Settings, label_of_credentials};
 use crate::output::Failure;
 use cryptoki_sys::*;
-use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use strongroom::error::{Error, Result};
 use strongroom::mechanism::{self, Params};
@@ -19,33 +18,11 @@ use strongroom::object::attribute::{
     CKA_STRONGROOM_AUDIT_USE, CKA_STRONGROOM_SERIES, CKA_STRONGROOM_VERSION,
 };
 use strongroom::object::{Template, Value};
-use strongroom::service::command::Session;
 use strongroom::session::Library;
 use strongroom::token::{Access, Handle, Login, Token};
 
-const STORE: &str = strongroom::token::backup::KMS_STORE;
-const KEY: &str = "AWS KMS key";
-
 /// How many pairs of credentials a store has at most.
 const VALID: usize = 2;
-
-/// What a store's data object says.
-#[derive(Clone, Debug, Deserialize, PartialEq, Eq, Serialize)]
-pub struct Settings {
-    pub prefix: String,
-    pub region: String,
-    #[serde(default)]
-    pub opens_sample_proxy: bool,
-    /// The access key ids that are valid, newest first.
-    pub credentials: Vec<String>,
-}
-
-impl Settings {
-    /// The path that KMS gets.
-    pub fn uri_path(&self) -> String {
-        format!("/{}/kms/xks/v1", self.prefix)
-    }
-}
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Store {
@@ -75,36 +52,6 @@ pub struct View {
 fn string(value: Option<&Result<Value>>) -> String {
     let bytes = value.and_then(|value| value.as_ref().ok()).and_then(Value::bytes).unwrap_or_default();
     String::from_utf8_lossy(bytes).into_owned()
-}
-
-fn label_of_credentials(store: &str, access_key_id: &str) -> String {
-    format!("AWS KMS {store} {access_key_id}")
-}
-
-/// The key store whose valid credentials this key is. Only KMS knows them besides, so nothing else may change them.
-pub fn store_of_credentials(session: &Session, key: Handle) -> std::result::Result<Option<String>, Failure> {
-    let label = lifecycle::text(session, key, CKA_LABEL)?;
-    let parts = label.strip_prefix("AWS KMS ").and_then(|parts| parts.rsplit_once(' '));
-    let Some((store, access_key_id)) = parts else { return Ok(None) };
-    let wanted =
-        vec![(CKA_CLASS, Value::Ulong(CKO_DATA)), text(CKA_APPLICATION, STORE), text(CKA_LABEL, store)];
-    for object in session.find(wanted)? {
-        let settings = serde_json::from_str(&lifecycle::text(session, object, CKA_VALUE)?);
-        if settings.is_ok_and(|settings: Settings| settings.credentials.iter().any(|id| id == access_key_id))
-        {
-            return Ok(Some(store.to_owned()));
-        }
-    }
-    Ok(None)
-}
-
-/// Whether AWS KMS uses a key: it is in a key store's list.
-pub fn lists(session: &Session, key: Handle) -> std::result::Result<bool, Failure> {
-    let series = lifecycle::text(session, key, CKA_STRONGROOM_SERIES)?;
-    let first = if series.is_empty() { lifecycle::text(session, key, CKA_UNIQUE_ID)? } else { series };
-    let entry =
-        vec![(CKA_CLASS, Value::Ulong(CKO_DATA)), text(CKA_APPLICATION, KEY), text(CKA_VALUE, &first)];
-    Ok(!session.find(entry)?.is_empty())
 }
 
 fn data_object(application: &str, label: &str, content: Vec<u8>) -> Template {

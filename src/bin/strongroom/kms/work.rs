@@ -6,7 +6,7 @@
 use super::accounts::{Account, ServedStore};
 use super::api::{Decryption, Encrypted, Encryption, Kind, LOGGED_OUT, Refusal};
 use super::store::ListedKey;
-use crate::key::lifecycle;
+use crate::key::state;
 use cryptoki_sys::*;
 use serde_json::{Value as Json, json};
 use std::sync::Arc;
@@ -153,8 +153,8 @@ impl<'a> Asked<'a> {
             Error::EncryptedDataInvalid | Error::EncryptedDataLenRange => Kind::InvalidCiphertext
                 .because("ciphertext, tag, IV, metadata and additional data do not belong together"),
             Error::KeyFunctionNotPermitted => {
-                let values = self.attributes(key, &lifecycle::STATE).unwrap_or_default();
-                match lifecycle::state_of(&values, lifecycle::day(0)) {
+                let values = self.attributes(key, &state::STATE).unwrap_or_default();
+                match state::state_of(&values, state::day(0)) {
                     "suspended" => Kind::InvalidState.because("the key is suspended"),
                     "not yet valid" => Kind::InvalidState.because("the key is not valid yet"),
                     "expired" => Kind::InvalidState.because("the key's last day is over: it only decrypts"),
@@ -248,9 +248,9 @@ impl<'a> Asked<'a> {
         let (_, key) = self.key.versions[0];
         let described = || {
             let uses = self.attributes(key, &USES.map(|(kind, _)| kind))?;
-            let state = self.attributes(key, &lifecycle::STATE)?;
+            let state = self.attributes(key, &state::STATE)?;
             let gcm = allows_gcm(self.attributes(key, &[CKA_ALLOWED_MECHANISMS])?.first());
-            Ok((uses, lifecycle::state_of(&state, lifecycle::day(0)), gcm))
+            Ok((uses, state::state_of(&state, state::day(0)), gcm))
         };
         let (uses, state, gcm) = described().map_err(|error| self.refusal(key, error))?;
         let uses: Vec<&str> = USES

@@ -7,7 +7,7 @@ use crate::key::attributes::{Assignment, assignment};
 use crate::key::describe::Seen;
 use crate::key::find::text;
 use crate::key::generate::template;
-use crate::key::lifecycle;
+use crate::key::state;
 use crate::output::{Failure, notice};
 use crate::parameters::{Bytes, hex};
 use cryptoki_sys::*;
@@ -274,7 +274,7 @@ impl<'a> Placer<'a> {
             renewed
         });
         if let Some(stays) = stays {
-            let id = lifecycle::text(self.session, stays, CKA_UNIQUE_ID)?;
+            let id = state::text(self.session, stays, CKA_UNIQUE_ID)?;
             notice(format!(
                 "Its key has another certificate, too, for another subject or issuer, and Java may show the key by another \
                  alias now. `strongroom certificate delete {id}` takes that one away."
