@@ -38,7 +38,16 @@ const FOLDERS: &[(&str, &str)] = &[
         "application derive dual fork login messages objects random saved wrap > keys operation > key_check parameter \
          > sessions > library > logger state tracer > running sink slot table",
     ),
+    (COMMAND, "certificate > crypto kms > key > replicate"),
+    (
+        KEY_COMMANDS,
+        "create lifecycle replicate transport wrap > import rotate > generate > describe > list > attributes \
+         > key_stores refusal versions > find method result state > names",
+    ),
 ];
+
+const COMMAND: &str = "bin/strongroom";
+const KEY_COMMANDS: &str = "bin/strongroom/key";
 
 fn sources() -> Vec<(PathBuf, String)> {
     fn walk(folder: &Path, found: &mut Vec<(PathBuf, String)>) {
@@ -75,17 +84,60 @@ fn floor(room: &str) -> u32 {
     FLOORS.iter().find(|(name, _)| *name == room).unwrap_or_else(|| panic!("no floor for room {room}")).1
 }
 
-/// Finds which of `names` a line has right after `inside`, also in a list: `crate::room` and `crate::{room, …}`.
-fn named<'a>(line: &str, inside: &str, names: &'a [(&'a str, u32)]) -> Vec<&'a (&'a str, u32)> {
-    let mut found = Vec::new();
-    for piece in line.split(inside).skip(1) {
-        let most = if piece.starts_with('{') { usize::MAX } else { 1 };
-        for item in piece.trim_start_matches('{').split(',').take(most) {
-            let name: String = item.trim().chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect();
-            found.extend(names.iter().find(|(known, _)| *known == name));
+/// As [`code`], but a `use` is one line for each path in it, however it is nested and broken into lines.
+fn code_with_paths(text: &str) -> Vec<(usize, String)> {
+    let (mut found, mut lines) = (Vec::new(), code(text));
+    while let Some((number, line)) = lines.next() {
+        let mut statement = line.to_owned();
+        let mut words = line.split_whitespace().skip_while(|word| word.starts_with("pub"));
+        if words.next() != Some("use") {
+            found.push((number, statement));
+            continue;
+        }
+        while !statement.contains(';') {
+            statement += lines.next().expect("the end of a use").1;
+        }
+        found.extend(paths(&statement).into_iter().map(|path| (number, path)));
+    }
+    found
+}
+
+/// `a::{b, c::{d}};` has the paths `a::b` and `a::c::d`.
+fn paths(tree: &str) -> Vec<String> {
+    let (mut found, mut lists, mut path) = (Vec::new(), vec![String::new()], String::new());
+    for letter in tree.chars() {
+        match letter {
+            '{' => lists.push(path.clone()),
+            ',' | '}' | ';' => {
+                if lists.last() != Some(&path) {
+                    found.push(path);
+                }
+                lists.pop_if(|_| letter == '}');
+                path = lists.last().cloned().unwrap_or_default();
+            }
+            ' ' if path.ends_with("::") => {}
+            _ => path.push(letter),
         }
     }
     found
+}
+
+/// The names that a line has right after `inside`: `room` in `crate::room::file`.
+fn names_after<'a>(line: &'a str, inside: &'a str) -> impl Iterator<Item = &'a str> {
+    let name = |piece: &'a str| piece.split(|c: char| !c.is_alphanumeric() && c != '_').next();
+    line.split(inside).skip(1).filter_map(name).filter(|name| !name.is_empty())
+}
+
+/// Finds which of `names` a line has right after `inside`.
+fn named<'a>(line: &str, inside: &str, names: &'a [(&'a str, u32)]) -> Vec<&'a (&'a str, u32)> {
+    names_after(line, inside).filter_map(|name| names.iter().find(|(known, _)| *known == name)).collect()
+}
+
+#[test]
+fn a_use_is_seen_in_every_form() {
+    let text = "pub use crate::{\n    error::{Error, lock},\n    // store,\n    token::{self as t},\n};\ncrate::ffi::f();";
+    let rooms = code_with_paths(text).into_iter().flat_map(|(_, line)| named(&line, "crate::", FLOORS));
+    assert_eq!(rooms.map(|(room, _)| *room).collect::<Vec<_>>(), ["error", "error", "token", "ffi"]);
 }
 
 #[test]
@@ -94,8 +146,8 @@ fn arrows_point_down_only() {
     for (path, text) in sources() {
         let Some(from) = room(&path) else { continue };
         let library = if from == "sync" { "strongroom::" } else { "crate::" };
-        for (number, line) in code(&text) {
-            for (to, below) in named(line, library, FLOORS) {
+        for (number, line) in code_with_paths(&text) {
+            for (to, below) in named(&line, library, FLOORS) {
                 arrows += 1;
                 let down = floor(&from) < *below || from == *to || SIDEWAYS.contains(&(&from, to));
                 assert!(down, "{}:{}: {from} must not name {to}", path.display(), number + 1);
@@ -119,30 +171,65 @@ fn the_client_builds_without_the_library() {
     }
 }
 
+/// How a file that lies this deep in a room begins the paths of the room's folders.
+fn ways_into(room: &str, depth: usize) -> Vec<String> {
+    let from_root =
+        room.strip_prefix(COMMAND).map_or_else(|| format!("crate/{room}/"), |rest| format!("crate{rest}/"));
+    [from_root.replace('/', "::")].into_iter().chain((depth == 1).then(|| "super::".to_owned())).collect()
+}
+
 #[test]
 fn arrows_between_folders_point_down_only() {
-    let mut arrows = 0;
-    for (path, text) in sources() {
-        let parts: Vec<&str> = path.iter().filter_map(|part| part.to_str()).collect();
-        let Some((room, folders)) = FOLDERS.iter().find(|(room, _)| parts[0] == *room) else { continue };
+    let sources = sources();
+    for (room, folders) in FOLDERS {
         let folders = folders.split('>').zip(0..);
         let folders: Vec<(&str, u32)> =
             folders.flat_map(|(row, floor)| row.split_whitespace().map(move |name| (name, floor))).collect();
-        let own = parts[1].trim_end_matches(".rs");
-        let is_test = parts.iter().any(|part| part.trim_end_matches(".rs") == "tests");
-        let Some((_, floor)) = folders.iter().find(|(name, _)| *name == own && !is_test) else { continue };
-        let inside = if parts.len() == 2 { "super::".to_owned() } else { format!("crate::{room}::") };
-        for (number, line) in code(&text) {
-            for (name, other) in named(line, &inside, &folders) {
-                arrows += 1;
-                let place = format!("{}:{}", path.display(), number + 1);
-                assert!(floor < other || own == *name, "{place}: {room}/{own} must not name {room}/{name}");
+        let mut arrows = 0;
+        for (path, text) in &sources {
+            let Ok(below) = path.strip_prefix(room) else { continue };
+            let parts: Vec<&str> = below.iter().filter_map(|part| part.to_str()).collect();
+            let own = parts[0].trim_end_matches(".rs");
+            let is_test = parts.iter().any(|part| part.trim_end_matches(".rs") == "tests");
+            let Some((_, floor)) = folders.iter().find(|(name, _)| *name == own && !is_test) else {
+                continue;
+            };
+            let ways = ways_into(room, parts.len());
+            for (number, line) in code_with_paths(text) {
+                for (name, other) in ways.iter().flat_map(|inside| named(&line, inside, &folders)) {
+                    arrows += 1;
+                    let place = format!("{}:{}", path.display(), number + 1);
+                    assert!(
+                        floor < other || own == *name,
+                        "{place}: {room}/{own} must not name {room}/{name}"
+                    );
+                }
             }
-            let out = ["super::super::super", "super::super::{"].iter().any(|up| line.contains(up));
-            assert!(parts.len() > 3 || !out, "{}:{}: name it from crate::{room}", path.display(), number + 1);
+            for (number, line) in code(text).filter(|_| parts.len() <= 2) {
+                let out = ["super::super::super", "super::super::{"].iter().any(|up| line.contains(up));
+                assert!(!out, "{}:{}: name it from {}", path.display(), number + 1, ways[0]);
+            }
+        }
+        assert!(arrows > 20, "only {arrows} arrows seen in {room}: the guard has gone blind");
+    }
+}
+
+/// `key.rs` uses all files of its folder, so whatever one of them took from it would close a circle.
+#[test]
+fn the_commands_for_keys_take_nothing_from_their_parent() {
+    let (_, order) = FOLDERS.iter().find(|(room, _)| *room == KEY_COMMANDS).expect("their order");
+    let has_place = |name: &str| order.split_whitespace().any(|known| known == name);
+    for (path, text) in sources() {
+        let Ok(below) = path.strip_prefix(KEY_COMMANDS) else { continue };
+        let own = below.iter().next().and_then(|own| own.to_str()).expect("a name").trim_end_matches(".rs");
+        assert!(has_place(own), "{}: give it a place in FOLDERS", path.display());
+        let ways = ways_into(KEY_COMMANDS, below.iter().count());
+        for (number, line) in code_with_paths(&text) {
+            for name in ways.iter().flat_map(|inside| names_after(&line, inside)) {
+                assert!(has_place(name), "{}:{}: move {name} out of key.rs", path.display(), number + 1);
+            }
         }
     }
-    assert!(arrows > 50, "only {arrows} arrows seen: the guard has gone blind");
 }
 
 #[test]
