@@ -125,6 +125,12 @@ fn what_others_made_is_no_key_store() {
     let house = KeyStore::new();
     let stores = || house.vault.json(&["kms", "list"]);
     let (before, encrypted) = (stores(), house.pay.encrypt("orders", b"a data key", None));
+    // Two keys that are in no key store, and that bob's objects claim for one.
+    let rotated = ["letters", "AWS KMS a ABCDEFGHIJKLMNOPQRST"];
+    for label in rotated {
+        house.vault.said(&["key", "create", label, "--type", "AES-256"]);
+    }
+    let letters = house.vault.json(&["key", "info", "letters"])["id"].as_str().expect("an id").to_owned();
     let module = Module::load();
     module.initialize(&house.vault.path("strongroom.toml")).expect("C_Initialize");
     let session = module.session(RW).expect("a session");
@@ -139,6 +145,7 @@ fn what_others_made_is_no_key_store() {
         (&b"AWS KMS key store"[..], &b"a"[..], &settings[..]),
         (b"AWS KMS key", b"pay/orders", &id),
         (b"AWS KMS key", b"pay/more", &id),
+        (b"AWS KMS key", b"pay/letters", letters.as_bytes()),
     ] {
         for private in [no(CKA_PRIVATE), yes(CKA_PRIVATE)] {
             let object = [
@@ -162,4 +169,8 @@ fn what_others_made_is_no_key_store() {
     let answer = proxy.connect().ask(&encrypted).fine();
     proxy.connect().ask(&house.pay.decrypt("orders", &answer, None)).fine();
     assert_eq!(house.vault.json(&["kms", "list"]), before);
+    for label in rotated {
+        assert_eq!(house.vault.json(&["key", "rotate", label])["waits"], true, "{label}");
+    }
+    assert_eq!(house.vault.json(&["key", "rotate", "orders"])["waits"], false, "the user's own list counts");
 }

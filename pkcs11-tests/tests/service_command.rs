@@ -334,3 +334,48 @@ fn nonsense_ends_its_connection_alone() {
     }
     drop(service);
 }
+
+/// Passes one connection on to a service, which seems older: it does not know the call `is_own`.
+fn as_older(listener: &UnixListener, service: &std::path::Path) {
+    let (mut client, _) = listener.accept().expect("the command");
+    let mut service = UnixStream::connect(service).expect("the service");
+    let mut back = (service.try_clone().expect("a socket"), client.try_clone().expect("a socket"));
+    std::thread::spawn(move || std::io::copy(&mut back.0, &mut back.1));
+    let mut part = [0; 4096];
+    while let Ok(length @ 1..) = client.read(&mut part) {
+        if let Some(at) = part[..length].windows(6).position(|name| name == b"is_own") {
+            part[at] = b'x';
+        }
+        service.write_all(&part[..length]).expect("the service");
+    }
+    let _ = service.shutdown(Shutdown::Both);
+}
+
+#[test]
+fn only_own_key_stores_decide_a_rotation_also_at_an_older_service() {
+    let vault = Vault::new();
+    vault.said(&["kms", "create-store", "pay", "--region", "eu-central-1"]);
+    let config = vault.path("strongroom.toml");
+    let _service = Service::start(&config);
+    let listener = UnixListener::bind(vault.path("older")).expect("a socket");
+    for (name, place) in [("present", socket(&config)), ("older", vault.path("older"))] {
+        let (listed, claimed) = (format!("listed-{name}"), format!("claimed-{name}"));
+        vault.said(&["kms", "add-key", "pay", &listed]);
+        vault.said(&["key", "create", &claimed, "--type", "AES-256"]);
+        vault.write("id", vault.json(&["key", "info", &claimed])["id"].as_str().expect("an id"));
+        let entry = ["--write-object", "id", "--type", "data", "--application-label", "AWS KMS key"];
+        vault.pkcs11_tool(&[&entry[..], &["--pin", "bob:battery-staple"]].concat());
+        vault.write("client.toml", format!("[[slot]]\nservice = \"unix:{}\"\n", place.display()));
+        for (key, waits) in [(listed, false), (claimed, true)] {
+            let ran = std::thread::scope(|scope| {
+                if name == "older" {
+                    scope.spawn(|| as_older(&listener, &socket(&config)));
+                }
+                far(&vault, &["key", "rotate", &key, "--json"]).output().expect("strongroom")
+            });
+            let said = told(&ran);
+            assert!(said.contains(&format!("\"waits\":{waits}")), "{key}: {said}");
+            assert_eq!(said.contains("is older than this command"), name == "older", "it was asked: {said}");
+        }
+    }
+}

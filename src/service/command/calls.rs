@@ -275,4 +275,7 @@ calls! {
     };
 
     fn verify_end(signature: Vec<u8>) -> () = |here| here.library.verify_final(here.session()?, &signature);
+
+    /// Whether the user made a private object, and nobody else can have put it there.
+    fn is_own(object: Handle) -> bool = |here| here.run(|token, access| token.is_own(access, object));
 }

@@ -5,8 +5,9 @@ use super::state;
 use crate::output::Failure;
 use cryptoki_sys::*;
 use serde::{Deserialize, Serialize};
-use strongroom::object::Value;
-use strongroom::object::attribute::CKA_STRONGROOM_SERIES;
+use strongroom::error::Error;
+use strongroom::object::attribute::{CKA_STRONGROOM_GIVEN_BY, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_SERIES};
+use strongroom::object::{Template, Value};
 use strongroom::service::command::Session;
 use strongroom::token::Handle;
 
@@ -55,7 +56,7 @@ fn store_of_credentials(session: &Session, key: Handle) -> Result<Option<String>
     let Some((store, access_key_id)) = parts else { return Ok(None) };
     let wanted =
         vec![(CKA_CLASS, Value::Ulong(CKO_DATA)), text(CKA_APPLICATION, STORE), text(CKA_LABEL, store)];
-    for object in session.find(wanted)? {
+    for object in own(session, wanted)? {
         let settings = serde_json::from_str(&state::text(session, object, CKA_VALUE)?);
         if settings.is_ok_and(|settings: Settings| settings.credentials.iter().any(|id| id == access_key_id))
         {
@@ -65,11 +66,33 @@ fn store_of_credentials(session: &Session, key: Handle) -> Result<Option<String>
     Ok(None)
 }
 
-/// Whether AWS KMS uses a key: it is in a key store's list.
+/// Whether AWS KMS uses a key: it is in the list of one of the user's key stores.
 pub fn lists(session: &Session, key: Handle) -> Result<bool, Failure> {
     let series = state::text(session, key, CKA_STRONGROOM_SERIES)?;
     let first = if series.is_empty() { state::text(session, key, CKA_UNIQUE_ID)? } else { series };
     let entry =
         vec![(CKA_CLASS, Value::Ulong(CKO_DATA)), text(CKA_APPLICATION, KEY), text(CKA_VALUE, &first)];
-    Ok(!session.find(entry)?.is_empty())
+    Ok(!own(session, entry)?.is_empty())
+}
+
+/// The matching objects that the user made. Anybody can show, share or give others that look the same.
+fn own(session: &Session, template: Template) -> Result<Vec<Handle>, Failure> {
+    let mut own = Vec::new();
+    for object in session.find(template)? {
+        let is_own = match session.is_own(object) {
+            Err(Error::FunctionNotSupported) => seems_own(session, object)?,
+            answer => answer?,
+        };
+        own.extend(is_own.then_some(object));
+    }
+    Ok(own)
+}
+
+/// What the attributes say, for an older service. One that records no giver takes a gift for the user's own.
+fn seems_own(session: &Session, object: Handle) -> Result<bool, Failure> {
+    let user = session.logged_in()?.map(|user| user.name);
+    let giver = state::text(session, object, CKA_STRONGROOM_GIVEN_BY).unwrap_or_default();
+    Ok(state::read(session, object, CKA_PRIVATE)? == Value::Bool(true)
+        && Some(state::text(session, object, CKA_STRONGROOM_OWNER)?) == user
+        && giver.is_empty())
 }
