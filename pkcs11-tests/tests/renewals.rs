@@ -108,3 +108,16 @@ fn a_key_gets_together_with_its_certificate() {
         assert_eq!(row.expect("the certificate")["key_id"], id, "{key}");
     }
 }
+
+/// Everybody sees the public half of a version that waits, and can make a certificate for it.
+#[test]
+fn the_certificate_of_another_user_finishes_no_rotation() {
+    let vault = house();
+    vault.said(&["key", "rotate", "web"]);
+    issue(&vault, "web.next", 10, "next.crt");
+    vault.said(&["certificate", "import", "next.crt", "--user", "bob"]);
+    assert_eq!(vault.json(&["key", "rotate", "web"])["waits"], true);
+    let said = vault.said(&["key", "rotate", "web"]);
+    assert!(said.contains("another user") && said.contains("key rotate web --finish"), "{said}");
+    assert_eq!(vault.json(&["key", "rotate", "web", "--finish"])["waits"], false);
+}

@@ -1,9 +1,9 @@
 //! The next version of a key pair waits beside it for a certificate, and then takes its place.
 //!
 //! Others know a key pair by its certificate or its public half. A server that finds the new key and has the old
-//! certificate does not start. So the old key signs, and its label finds it, until a certificate for the next version
-//! comes into the token, or until the owner says that there is one elsewhere. Even then the old key signs until the end
-//! of the next day: programs that run go on with the certificate that they have.
+//! certificate does not start. So the old key signs, and its label finds it, until the owner brings a certificate for
+//! the next version into the token, or says that there is one elsewhere. Even then the old key signs until the end of the
+//! next day: programs that run go on with the certificate that they have.
 //!
 //! No attribute says that a version waits. It waits while an earlier one of its series is not CKA_STRONGROOM_RETIRED,
 //! which every build understands: hosts of a cluster need not be of one build.
@@ -173,7 +173,7 @@ impl Token {
     }
 
     /// Certificates came into the token: a key that waited for one takes its place. The certificates are stored
-    /// already, so errors here are only logged; `strongroom key rotate` makes up for them.
+    /// already, so errors here are only logged; `strongroom key rotate --finish` makes up for them.
     pub(in crate::token) fn certified(&self, access: Access<'_>, certificates: &[Object]) {
         for certificate in certificates {
             if let Err(error) = self.certified_by(access, certificate) {
@@ -200,7 +200,7 @@ impl Token {
         Ok(())
     }
 
-    /// Whether the token holds a certificate for a private key.
+    /// Whether the token holds a certificate for a private key. Any user can make this true, so it must not end a wait.
     pub fn is_certified(&self, access: Access<'_>, key: Handle) -> Result<bool> {
         let (_, key) = self.resolve(access, key)?;
         let id = (CKA_ID, Value::Bytes(key.object().bytes(CKA_ID).to_vec()));

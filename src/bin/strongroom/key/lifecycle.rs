@@ -26,8 +26,8 @@ pub enum Command {
     ///
     /// The new one, LABEL.next, is for the same users, and waits. Programs go on with the old one, by whichever name.
     ///
-    /// The new one takes the place of the old one, and its names, when a certificate for it comes into the token, or when
-    /// you say --finish. The old one is LABEL.v1 from then on. It works until the end of the next day, and then only
+    /// The new one takes the place of the old one, and its names, when you bring a certificate for it into the token, or
+    /// say --finish. The old one is LABEL.v1 from then on. It works until the end of the next day, and then only
     /// verifies, decrypts, unwraps and derives. For a key pair without a certificate in the token you are asked at a
     /// terminal whether anybody knows it.
     Rotate(Rotate),

@@ -25,7 +25,7 @@ pub struct Rotate {
     key: String,
     /// The new version takes the place of the old one now: its certificate is there, or it needs none.
     ///
-    /// For a certificate in a file outside the token; one in the token does this by itself. For a secret key: when no
+    /// For a certificate in a file outside the token; one that you bring into the token does this by itself. For a secret key: when no
     /// program needs what the old version encrypted. The old version works until the end of the next day (UTC), for programs
     /// that have it open.
     #[arg(long)]
@@ -64,9 +64,7 @@ impl Rotate {
                 .next(format!("`strongroom key rotate {}` makes one.", self.key)));
             }
             Some(_) if self.finish => Session::finish_rotation,
-            // The new version has its certificate, but not the old version's labels yet: another user brought the
-            // certificate, or a process ended before it moved them.
-            Some(next) if session.is_certified(next)? => Session::finish_rotation,
+            // Also if the token has a certificate for it: any user can make one.
             Some(_) => Session::prepare_rotation,
             None if self.keeps_its_place(session, found)? => Session::prepare_rotation,
             None => Session::rotate,
@@ -126,6 +124,11 @@ fn rotation_answer(session: &Session, before: Handle, rotated: &Rotated) -> Outc
     let waits = !is(session, before, CKA_STRONGROOM_RETIRED)?;
     let is_pair = read(session, before, CKA_CLASS)? == Value::Ulong(CKO_PRIVATE_KEY);
     let sentence = match waits {
+        true if is_pair && session.is_certified(rotated.key)? => format!(
+            "{label} is version {version} of {old}. It waits, and {old} works as before.\nThe token has a certificate for \
+             it, which another user may have brought: `strongroom certificate list`. If that is the right one, \
+             `strongroom key rotate {old} --finish` puts both in their place."
+        ),
         true if is_pair => format!(
             "{label} is version {version} of {old}. It waits for a certificate; until then {old} works as before.\nA \
              certificate in the token puts it in its place, or `strongroom key rotate {old} --finish`."
