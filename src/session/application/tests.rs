@@ -192,10 +192,10 @@ fn an_application_is_only_whom_it_may_be() {
     client.admit_only(&["web".into()]);
     let there = session(&client);
     let log_in = |name, pin: &[u8]| call(&client, |library| library.login(there, CKU_USER, name, pin));
-    for (name, pin) in [(None, &b"user:wrong"[..]), (Some("user"), b"wrong"), (Some("user"), PIN)] {
-        for _ in 0..6 {
-            assert_eq!(log_in(name, pin), Err(Error::ActionProhibited));
-        }
+    for _ in 0..6 {
+        assert_eq!(log_in(None, b"user:wrong"), Err(Error::PinIncorrect));
+        assert_eq!(log_in(Some("user"), b"wrong"), Err(Error::ActionProhibited));
+        assert_eq!(log_in(Some("user"), PIN), Err(Error::ActionProhibited));
     }
     assert_eq!(
         log_in(None, PIN),

@@ -58,7 +58,10 @@ impl Token {
             return Ok(());
         }
         // The name may be the beginning of a password, so it is recorded nowhere.
-        let why = Error::PinIncorrect.because("nobody has the name before the colon");
+        let why = Error::PinIncorrect.because(match name.is_some_and(|name| self.admits(name)) {
+            true => "nobody has the name before the colon",
+            false => "this client may not log in by the name before the colon: see [[service.client]]",
+        });
         if store.read_only() || !few {
             return Err(why);
         }

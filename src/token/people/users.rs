@@ -46,7 +46,7 @@ impl Token {
     ) -> Result<(Arc<Login>, &'a [u8])> {
         let role = access.login.map_or(Role::User, |login| login.role);
         let store = self.store()?;
-        let (named, old_password) = self.named_in(&store, old)?;
+        let (named, old_password) = self.admitted_in(&store, old)?;
         let (name, who) = match (access.login, named) {
             (Some(login), Some(user)) if user.header.id != login.user => return Err(Error::PinIncorrect),
             (Some(login), _) => (login.name.clone(), Some(login.user.to_string())),

@@ -148,6 +148,36 @@ fn a_pin_with_an_unknown_name_locks_nobody() {
 }
 
 #[test]
+fn a_client_does_not_learn_who_else_there_is() {
+    let house = House::new();
+    let token = house.process();
+    let alice = login(&token, Role::User, "alice");
+    token.set_pin(access(&alice), b"pw-alice", b"alice:bob:horse").unwrap();
+    let bob = token.store().unwrap().user_named("bob").unwrap().unwrap().header.id;
+    let client = house.process();
+    client.admit_only(&["alice".into()]);
+    client.log_in(Role::User, None, b"bob:horse").expect("alice's password, whoever bob is");
+    let answers = |name: &str, id: Id| {
+        let pin = format!("{name}:pw-bob").into_bytes();
+        let nobody = Access { login: None, write: true, session: 0 };
+        [
+            client.log_in(Role::User, None, &pin).err(),
+            client.log_in(Role::Officer, None, &pin).err(),
+            client.log_in(Role::User, Some(name), b"pw-bob").err(),
+            client.log_in(Role::User, Some(&id.to_string()), b"pw-bob").err(),
+            client.set_pin(nobody, &pin, b"pw-other").err(),
+        ]
+    };
+    let unknown = answers("nobody", Id([7; 16]));
+    assert!(unknown.iter().all(Option::is_some));
+    assert_eq!((answers("bob", bob), answers("so", bob)), (unknown, unknown));
+    for name in ["alice", "bob", "so"] {
+        assert_eq!(token.user(name).unwrap().unwrap().failures, 0, "{name}");
+    }
+    client.log_in(Role::User, None, b"alice:bob:horse").unwrap();
+}
+
+#[test]
 fn what_the_caller_made_is_found_first() {
     let house = House::new();
     let token = house.process();
