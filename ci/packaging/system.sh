@@ -20,12 +20,15 @@ create_user_and_folder() {
     [ -d /var/lib/strongroom ] || install -d -m 3771 -o root -g strongroom /var/lib/strongroom
 }
 
+# The name of a process. It chose that itself, so nothing stays that could steer root's terminal, or that `echo` interprets.
+process_name() { cat "/proc/$1/comm" 2>/dev/null | tr -d '\n' | LC_ALL=C tr -c 'A-Za-z0-9 ._:@+-' '?'; }
+
 # Programs that have a replaced or removed file loaded, as "name (process id), ...".
 outdated_programs() {
     for maps in /proc/[0-9]*/maps; do
         grep -qsE '/(libstrongroom\.so|strongroom)(\.[a-z-]+)? \(deleted\)$' "$maps" || continue
         process=${maps#/proc/} process=${process%/maps}
-        echo "$(cat "/proc/$process/comm" 2>/dev/null) ($process)"
+        echo "$(process_name "$process") ($process)"
     done | paste -sd, | sed 's/,/, /g'
 }
 

@@ -312,3 +312,10 @@ fn what_nobody_takes_is_no_success_and_no_crash() {
     let ran = vault.command(&["key", "info", "nothing"]).stderr(full()).output().expect("strongroom");
     assert_eq!(ran.status.code(), Some(1));
 }
+
+#[test]
+fn a_process_does_not_steer_the_terminal_of_an_upgrade() {
+    let functions = concat!(env!("CARGO_MANIFEST_DIR"), "/../ci/packaging/system.sh");
+    let script = r#". "$0"; printf 'web\033[2J\n\\033' >/proc/$$/comm; process_name $$"#;
+    assert_eq!(Vault::new().ran("sh", &["-c", script, functions]), b"web??2J?033");
+}
