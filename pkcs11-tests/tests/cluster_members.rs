@@ -63,10 +63,19 @@ fn removed(hosts: &mut Hosts) {
     assert!(refused.contains("No member is called nobody"), "{refused}");
     let refused = hosts.failing(B, &["cluster", "remove", "b"]);
     assert!(refused.contains("another member"), "{refused}");
+    // The host that leaves has set the schedule, with a recovery key of its own.
+    let file = hosts.folder().join("recovery").display().to_string();
+    let made = hosts.strongroom(B, &["backup", "recovery-key", "generate", "--out", &file], "");
+    let key = made.split_whitespace().find(|word| word.starts_with("strongroom-recovery-")).expect("a key");
+    hosts.strongroom(B, &["backup", "schedule", "--recipient", key], "");
+    soon("A has the schedule", || {
+        hosts.strongroom(A, &["backup", "schedule", "show"], "").contains(key).then_some(())
+    });
     let said = hosts.strongroom(A, &["cluster", "remove", "b", "--json"], "");
     let said: Value = serde_json::from_str(&said).expect("JSON");
     assert_eq!(said["data"]["epoch"], 2);
     assert_eq!(said["data"]["members"], serde_json::json!(["a", "c"]), "who gets the new secrets");
+    assert_eq!(said["data"]["backup_recipients"], serde_json::json!([key]), "and who gets them in backups");
     // kill -9 while everything is encrypted anew, several times.
     for _ in 0..3 {
         hosts.kill_agent(A);

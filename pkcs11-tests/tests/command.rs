@@ -319,3 +319,17 @@ fn a_process_does_not_steer_the_terminal_of_an_upgrade() {
     let script = r#". "$0"; printf 'web\033[2J\n\\033' >/proc/$$/comm; process_name $$"#;
     assert_eq!(Vault::new().ran("sh", &["-c", script, functions]), b"web??2J?033");
 }
+
+#[test]
+fn the_list_of_keys_names_who_gave_one() {
+    let vault = Vault::new();
+    vault.said(&["key", "create", "own", "--type", "AES-256"]);
+    assert_eq!(vault.keys()[0].get("given_by"), None, "no column where nothing was given");
+    vault.said(&["key", "create", "gift", "--type", "AES-256", "--user", "bob"]);
+    vault.said(&["key", "transfer", "gift", "--to", "user", "--user", "bob"]);
+    let givers: Vec<_> =
+        vault.keys().iter().map(|key| format!("{} {}", key["label"], key["given_by"])).collect();
+    assert_eq!(givers, [r#""gift" "bob""#, r#""own" """#]);
+    let table = vault.said(&["key", "list"]);
+    assert!(table.lines().any(|line| line.contains("gift") && line.contains("bob")), "{table}");
+}

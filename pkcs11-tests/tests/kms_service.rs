@@ -88,6 +88,24 @@ fn the_password_is_a_credential_of_systemd() {
     proxy.connect().ask(&house.pay.metadata("orders")).fine();
 }
 
+/// Otherwise the order of the configuration would decide whose keys answer.
+#[test]
+fn a_prefix_that_two_users_have_is_served_for_neither() {
+    let house = KeyStore::new();
+    let his = keystore::make_store(&house.vault, "his", &["--prefix", "pay", "--user", "bob"]);
+    let other = keystore::make_store(&house.vault, "other", &["--user", "bob"]);
+    house.vault.write("password", "battery-staple");
+    set_mode(&house, "password", 0o600);
+    for name in ["bob", "user"] {
+        house.configure(&format!("[[kms.user]]\nname = \"{name}\"\npassword_file = \"password\"\n"));
+    }
+    let proxy = Proxy::start(command_without_password(&house), &house.certificates);
+    for store in [&house.pay, &his] {
+        assert_eq!(proxy.connect().ask(&store.health()).error(), (404, "InvalidUriPathException".into()));
+    }
+    proxy.connect().ask(&other.health()).fine();
+}
+
 #[test]
 fn a_wrong_password_is_tried_once() {
     let house = KeyStore::new();

@@ -96,6 +96,35 @@ fn a_login_gives_nothing_to_a_false_public_key() {
     }
 }
 
+/// Threat model, "Write access": the seal key
+#[test]
+fn sharing_gives_a_false_public_key_only_what_is_shared_with_it() {
+    let house = House::new();
+    let token = house.process();
+    let (alice, bob) = (own_password(&token, "alice"), own_password(&token, "bob"));
+    insert(&token, access(&alice), key("hers", true)).unwrap();
+    let [early, late] =
+        ["early", "late"].map(|label| insert(&token, access(&bob), key(label, true)).unwrap());
+    let attacker = Attacker::alters(&token, "alice", Attack::PublicKey);
+    // Alice shares a key and changes her password. Her login has put the record right before bob shares with her.
+    let there = house.process();
+    let alice = login(&there, Role::User, "alice");
+    let hers = there.find(access(&alice), &named("hers")).unwrap()[0];
+    there.share(access(&alice), hers, &["bob"]).unwrap();
+    token.share(access(&bob), early, &["alice"]).unwrap();
+    assert!(!attacker.opens_something(&token));
+    there.set_pin(access(&alice), b"pw-alice", b"pw-next").unwrap();
+    assert!(!attacker.opens_something(&token));
+    let again = house.process();
+    let alice = again.log_in(Role::User, Some("alice"), b"pw-next").unwrap();
+    assert!(opens(&again, &alice, "early") && opens(&again, &login(&again, Role::User, "bob"), "hers"));
+    // What the threat model leaves open: bob cannot know that her record is false.
+    let attacker = Attacker::alters(&token, "alice", Attack::PublicKey);
+    assert!(!attacker.opens_something(&token));
+    token.share(access(&bob), late, &["alice"]).unwrap();
+    assert!(attacker.opens_something(&token), "if this is closed, the threat model can say so");
+}
+
 /// Threat model, "Etcd and other hosts": is a member
 #[test]
 fn a_member_that_was_taken_over_gets_nobodys_keys() {
