@@ -333,3 +333,21 @@ fn the_list_of_keys_names_who_gave_one() {
     let table = vault.said(&["key", "list"]);
     assert!(table.lines().any(|line| line.contains("gift") && line.contains("bob")), "{table}");
 }
+
+#[test]
+fn what_cannot_be_undone_or_is_lost_is_said() {
+    let vault = Vault::new();
+    assert!(vault.said(&["init", "-h"]).contains("reset_policy"));
+    vault.said(&["key", "create", "www"]);
+    let second = ["key", "generate-symmetric", "aes", "--label", "www", "--key-length-bytes", "32"];
+    let warning = vault.refused(0, &second);
+    assert!(warning.contains("Java loses the alias"), "{warning}");
+}
+
+#[test]
+fn programs_get_the_name_of_the_tokens_code() {
+    let vault = Vault::new();
+    let wrong = vault.command(&["key", "list", "--json"]).env("STRONGROOM_PASSWORD", "no-staple").output();
+    let answer: serde_json::Value = serde_json::from_slice(&wrong.expect("strongroom").stdout).expect("JSON");
+    assert_eq!(answer["pkcs11_error"], "CKR_PIN_INCORRECT", "{answer}");
+}

@@ -158,8 +158,6 @@ fn told(ran: &Output) -> String {
         r"(?m)^[A-Za-z0-9+/]{20,60}=*$",
         r"[A-Za-z0-9+/=]+(\\n|\n)-----END",
         r"check value +[0-9a-f]{6}",
-        // An ECDSA signature in DER is now and then a byte shorter.
-        r"\b[0-9]+ bytes are in",
         r"\b20[0-9]{2}-[0-9]{2}-[0-9]{2}T[0-9:.]+Z",
     ];
     let said =

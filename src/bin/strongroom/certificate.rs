@@ -176,6 +176,7 @@ impl Run for Command {
                 let value = bytes(&session, found, CKA_VALUE)?;
                 let text = pem::encode("CERTIFICATE", value).into_bytes();
                 written(
+                    "certificate",
                     path.as_deref(),
                     text,
                     |text| json!({ "certificate": certificate, "pem": String::from_utf8_lossy(text) }),

@@ -15,6 +15,10 @@ use strongroom::token::{Access, MAX_PIN_LENGTH, Role};
 /// The officer's password comes from STRONGROOM_OFFICER_PASSWORD or --officer-password-file, the user's from
 /// STRONGROOM_PASSWORD or --password-file; what is not there is asked for.
 #[derive(clap::Args)]
+#[command(
+    after_help = "One choice cannot be undone: `reset_policy` in the slot's configuration says whether an officer can \
+                        give a user a new password and keep the user's keys (the default), so set it first."
+)]
 pub struct Init {
     /// The token's label, which programs show; at most 32 bytes.
     #[arg(long, default_value = "strongroom", value_parser = label)]

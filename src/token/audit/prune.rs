@@ -1,6 +1,6 @@
 //! Removes old entries from the log when an export has them.
 
-use crate::audit::chain::{Findings, check_export};
+use crate::audit::chain::check_export;
 use crate::audit::{Entry, Event, Note, Tip, hash};
 use crate::error::{Error, Result};
 use crate::store::{Change, Store};
@@ -49,10 +49,17 @@ impl Token {
                 "the export begins after entry {present}, the log's first one"
             )));
         }
-        let first = checkpoint_before(&store, before, &found)?;
-        let first = first.filter(|first| first.sequence > present);
-        let first = first
-            .ok_or_else(|| refused("no checkpoint of before that time follows what is in the export"))?;
+        let checkpoint = |exported| -> Result<Option<Tip>> {
+            Ok(checkpoint_before(&store, before, exported)?.filter(|first| first.sequence > present))
+        };
+        let Some(first) = checkpoint(found.tip.sequence)? else {
+            return Err(refused(match checkpoint(u64::MAX)? {
+                Some(_) => "the export ends too early; export the log again",
+                None => {
+                    "nothing is old enough, for the log is cut only at a checkpoint from before that time"
+                }
+            }));
+        };
         self.remove_exported(access, &store, before, first, found.tip)
     }
 
@@ -95,8 +102,9 @@ fn still_holds(change: &Change<'_>, first: Tip, exported: Tip) -> Result<bool> {
     Ok(false)
 }
 
-/// The last checkpoint before a time, if the export has all entries before it. The log was verified already.
-fn checkpoint_before(store: &Store, before: &str, exported: &Findings) -> Result<Option<Tip>> {
+/// The last checkpoint before a time, if the export, which ends with entry `exported`, has all entries before it. The log
+/// was verified already.
+fn checkpoint_before(store: &Store, before: &str, exported: u64) -> Result<Option<Tip>> {
     let (mut next, mut last) = (1, None);
     loop {
         let lines = store.lines(next, super::read::BATCH)?;
@@ -106,7 +114,7 @@ fn checkpoint_before(store: &Store, before: &str, exported: &Findings) -> Result
         for (sequence, line) in lines {
             let entry = line.as_deref().and_then(|line| Some((Entry::parse(line)?, line)));
             let (entry, line) = entry.ok_or_else(|| refused(format_args!("entry {sequence} was altered")))?;
-            if *entry.time >= *before || sequence - 1 > exported.tip.sequence {
+            if *entry.time >= *before || sequence - 1 > exported {
                 return Ok(last);
             }
             if entry.event == Event::Checkpoint.name() {

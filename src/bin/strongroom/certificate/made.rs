@@ -60,7 +60,7 @@ impl Holder {
     fn answer(&self, tag: &str, der: Vec<u8>) -> Outcome {
         let text = pem::encode(tag, der).into_bytes();
         let told = |text: &[u8]| json!({ "key": self.key, "pem": String::from_utf8_lossy(text) });
-        written(self.path.as_deref(), text, told)
+        written(&tag.to_lowercase(), self.path.as_deref(), text, told)
     }
 }
 

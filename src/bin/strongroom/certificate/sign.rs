@@ -263,5 +263,5 @@ pub fn sign(context: &mut Context, order: &Sign) -> Outcome {
     };
     let der = signer.certificate(context, content)?;
     let told = |text: &[u8]| json!({ "key": order.key, "pem": String::from_utf8_lossy(text) });
-    written(order.path.as_deref(), pem::encode("CERTIFICATE", der).into_bytes(), told)
+    written("certificate", order.path.as_deref(), pem::encode("CERTIFICATE", der).into_bytes(), told)
 }

@@ -50,13 +50,14 @@ impl<'a> Sink<'a> {
         output::print_part(&if self.as_text { STANDARD.encode(ready).into_bytes() } else { ready })
     }
 
-    /// The answer. `told` is for programs, and gets the result as `name`; `remark` is added to the sentence about a file.
+    /// The answer. `name` says what the result is, and is its field in `told`, for programs. `remark`
+    /// is added to the sentence about a file.
     pub fn answer(self, name: &str, mut told: Json, remark: &str) -> Outcome {
         let many = self.length;
         if let Some((path, file)) = self.file {
             file.keep().map_err(|error| unwritable(path, &error))?;
             let path = path.display().to_string();
-            let sentence = format!("{many} bytes are in {path}{remark}.");
+            let sentence = format!("The {name} is in {path}{remark}.");
             return Ok(Answer::done(sentence, json!({ "file": path, "bytes": many })));
         }
         if self.as_json {

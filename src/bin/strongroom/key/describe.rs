@@ -250,5 +250,10 @@ pub fn public_info(session: &Session, name: &str) -> Result<Vec<u8>, Failure> {
 pub fn export(context: &mut Context, name: &str, path: Option<&Path>) -> Outcome {
     let (_, info) = context.find(|session| public_info(session, name))?;
     let text = pem::encode("PUBLIC KEY", info);
-    written(path, text.into_bytes(), |text| json!({ "key": name, "pem": String::from_utf8_lossy(text) }))
+    written(
+        "public key",
+        path,
+        text.into_bytes(),
+        |text| json!({ "key": name, "pem": String::from_utf8_lossy(text) }),
+    )
 }

@@ -65,8 +65,10 @@ pub fn tell_namesakes(session: &Session, label: &str) -> Result<(), Failure> {
             many += session.find(terms)?.len();
         }
         if many > 1 {
+            // Java shows no public keys.
+            let java = if word.is_empty() { ", and Java loses the alias" } else { "" };
             notice(format!(
-                "{many} {word}keys are called {label} now; programs that search by label take any of them. \
+                "{many} {word}keys are called {label} now; programs that search by label take any of them{java}. \
                  `strongroom key list` shows their ids."
             ));
         }

@@ -7,8 +7,8 @@ use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-/// Writes bytes to a new file that only its owner may read, or to standard output.
-pub fn written(path: Option<&Path>, bytes: Vec<u8>, told: impl Fn(&[u8]) -> Json) -> Outcome {
+/// Writes bytes to a new file that only its owner may read, or to standard output. `what` they are: "public key".
+pub fn written(what: &str, path: Option<&Path>, bytes: Vec<u8>, told: impl Fn(&[u8]) -> Json) -> Outcome {
     let Some(path) = path else {
         let told = told(&bytes);
         return Ok(Answer::bytes(bytes, told));
@@ -19,5 +19,5 @@ pub fn written(path: Option<&Path>, bytes: Vec<u8>, told: impl Fn(&[u8]) -> Json
             .next("name a new file, in a folder you can write to.")
     })?;
     let (many, path) = (bytes.len(), path.display().to_string());
-    Ok(Answer::done(format!("{many} bytes are in {path}."), json!({ "file": path, "bytes": many })))
+    Ok(Answer::done(format!("The {what} is in {path}."), json!({ "file": path, "bytes": many })))
 }

@@ -143,6 +143,6 @@ impl Run for WrapFor {
         let wrap = Method::RsaAes.row()?.wrap.ok_or_else(|| Failure::new("It cannot be wrapped."))?;
         let params = Method::RsaAes.params(self.hashes.hash, self.hashes.mgf);
         let wrapped = wrap(&transport, params, &payload)?.to_vec();
-        written(self.path.as_deref(), wrapped, |wrapped| json!({ "wrapped": hex(wrapped) }))
+        written("wrapped key", self.path.as_deref(), wrapped, |wrapped| json!({ "wrapped": hex(wrapped) }))
     }
 }

@@ -74,7 +74,7 @@ impl Run for Wrap {
         let wrapped = session
             .wrap_key(self.method.row()?, params, wrapping, key)
             .map_err(|error| not_allowed(error, &self.wrapping, &self.payload, "wrap"))?;
-        written(self.path.as_deref(), wrapped, |wrapped| {
+        written("wrapped key", self.path.as_deref(), wrapped, |wrapped| {
             let wrapped = hex(wrapped);
             json!({ "payload": self.payload, "wrapping": self.wrapping, "wrapped": wrapped })
         })
