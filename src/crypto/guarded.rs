@@ -4,6 +4,9 @@
 //! Small blocks come out of 64 KiB chunks by size class and are used again; larger ones are mappings
 //! of their own. A limit on locked memory (RLIMIT_MEMLOCK) or a lack of mappings never makes it fail:
 //! the memory is then only wiped. To know what is guarded, read `/proc/PID/smaps` (flags `lo`, `dd`).
+//!
+//! [`heap`] wipes every `Vec` and `Box` that is freed, so `Zeroizing` is needed only for a secret on the stack, such as an
+//! array.
 #![allow(unsafe_code)]
 
 pub mod heap;

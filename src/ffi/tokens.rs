@@ -73,7 +73,7 @@ c_functions! {
 
     fn C_GetMechanismInfo(slotID: CK_SLOT_ID, kind: CK_MECHANISM_TYPE, pInfo: *mut CK_MECHANISM_INFO) |library| {
         let allowed = library.allowed(slotID)?;
-        let (row, (least, most)) = mechanism::find(kind).map(|row| (row, row.told_sizes()))?;
+        let (row, (least, most)) = mechanism::find(kind).map(|row| (row, row.reported_key_sizes()))?;
         let flags = row.flags_where(allowed);
         if flags == 0 {
             return Err(Error::MechanismInvalid);

@@ -297,7 +297,7 @@ impl Mechanism {
 
     /// The key sizes that C_GetMechanismInfo reports. The standard's unit for a mechanism is not always that of its
     /// keys, and for some mechanisms the sizes are those of the keys that they make.
-    pub fn told_sizes(&self) -> (u64, u64) {
+    pub fn reported_key_sizes(&self) -> (u64, u64) {
         let (least, most) = self.sizes;
         match self.id {
             CKM_SP800_108_COUNTER_KDF

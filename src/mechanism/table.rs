@@ -72,7 +72,7 @@ pub fn sizes(row: &Mechanism) -> String {
         CKM_RSA_X9_31_KEY_PAIR_GEN => " in steps of 256",
         _ => "",
     };
-    match row.told_sizes() {
+    match row.reported_key_sizes() {
         (0, 0) => String::new(),
         (least, most) if least == most => format!("{least}"),
         (least, most) => format!("{least}–{most}{steps}"),

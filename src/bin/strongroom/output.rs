@@ -278,8 +278,12 @@ impl Failure {
     /// The failure in one line, for a command that goes on with other files. It takes what the library logged since
     /// the last such call: those are the reasons for this failure.
     pub fn in_a_line(&self) -> String {
+        self.line(&reasons())
+    }
+
+    fn line(&self, reasons: &[String]) -> String {
         let mut text = self.what.clone();
-        for reason in self.because.iter().cloned().chain(reasons()) {
+        for reason in self.because.iter().chain(reasons) {
             text += &format!(" {}.", reason.trim_end_matches('.'));
         }
         if let Some(next) = &self.next {
@@ -301,14 +305,7 @@ impl Failure {
     }
 
     fn for_programs(&self, reasons: &[String]) -> Value {
-        let mut text = self.what.clone();
-        for reason in self.because.iter().chain(reasons) {
-            text += &format!(" {}.", reason.trim_end_matches('.'));
-        }
-        if let Some(next) = &self.next {
-            text += &format!(" What to do: {next}");
-        }
-        let mut told = json!({ "error_code": 1, "data": text });
+        let mut told = json!({ "error_code": 1, "data": self.line(reasons) });
         if let Some(shown) = &self.shown {
             told["shown"] = shown.data.clone();
         }

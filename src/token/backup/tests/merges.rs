@@ -227,23 +227,23 @@ fn a_user_brought_back_wins_on_every_host() {
     let file = site.back_up(&token);
     let boss = officer(&token);
     token.delete_user(access(&boss), "bob", true).unwrap();
-    let peer = joined(&token, &folder);
+    let member = joined(&token, &folder);
     let word = terms(Cluster::Merge);
     let restored = site.restore_as(&token, &file, What::User("bob"), word).unwrap();
     assert_eq!((restored.users, restored.objects, restored.left_out), (1, 2, 0));
-    tell(&token, &peer);
-    assert_eq!(token.store().unwrap().summary().unwrap(), peer.store().unwrap().summary().unwrap());
-    for host in [&token, &peer] {
+    tell(&token, &member);
+    assert_eq!(token.store().unwrap().summary().unwrap(), member.store().unwrap().summary().unwrap());
+    for host in [&token, &member] {
         let bob = person(host, "bob");
         assert_eq!(value(host, &bob, "his"), VALUE);
         assert_eq!(value(host, &bob, "hers"), VALUE, "what alice shares with him");
         whole(host);
     }
     // The officer can set the user's password, and this later change replaces what was restored.
-    peer.reset_password(access(&officer(&peer)), "bob", b"pw-later").unwrap();
-    let bob = peer.log_in(Role::User, Some("bob"), b"pw-later").unwrap();
-    assert_eq!(value(&peer, &bob, "his"), VALUE);
-    tell(&peer, &token);
+    member.reset_password(access(&officer(&member)), "bob", b"pw-later").unwrap();
+    let bob = member.log_in(Role::User, Some("bob"), b"pw-later").unwrap();
+    assert_eq!(value(&member, &bob, "his"), VALUE);
+    tell(&member, &token);
     token.log_in(Role::User, Some("bob"), b"pw-later").unwrap();
     assert!(token.log_in(Role::User, Some("bob"), b"pw-bob").is_err());
 }
