@@ -1,9 +1,12 @@
 //! Backups and clones of a cluster, with three hosts and etcd. What is merged reaches all hosts. What was destroyed
 //! stays destroyed, unless an officer names it. Clones use another etcd, and get keys and users from the cluster.
+//! The tests share one cluster (`cluster/shared.rs`), so each uses names of its own.
 
 #[path = "cluster/hosts.rs"]
 #[allow(dead_code, reason = "shared by several tests")]
 mod hosts;
+#[path = "cluster/shared.rs"]
+mod shared;
 
 use cryptoki_sys::*;
 use hosts::{A, B, C, Hosts, soon};
@@ -12,26 +15,12 @@ use pkcs11_tests::keys::bytes;
 use pkcs11_tests::wires::Wires;
 use pkcs11_tests::{PIN, SO_PIN, tool_path};
 use serde_json::Value;
+use shared::hosts;
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 
 const PASSPHRASE: &str = "correct horse battery";
-const BOB: &[u8] = b"bob:bob-9876";
-
-#[test]
-fn backups_and_clones_of_a_cluster() {
-    let hosts = Hosts::new();
-    let safe = tempfile::tempdir().expect("temporary folder");
-    let stale = a_stale_backup_brings_nothing_back(&hosts, safe.path());
-    what_a_lost_host_had_is_merged(&hosts, safe.path());
-    an_officer_brings_back_by_name(&hosts, &stale);
-    let far = Far::new(&hosts);
-    let _agent = a_clone_at_another_etcd(&hosts, &far);
-    keys_and_users_are_taken_there(&hosts, &far);
-    a_clone_of_a_backup(&far, &stale);
-    hosts.all_the_same();
-}
 
 /// The command with this configuration and slot. It gets the officer's password and, with `password`, the user's.
 fn command(config: &Path, slot: usize, words: &[&str], password: &str) -> Command {
@@ -65,7 +54,8 @@ fn json(text: &str) -> Value {
     serde_json::from_str(text).expect("JSON")
 }
 
-fn back_up(hosts: &Hosts, host: usize, file: PathBuf) -> PathBuf {
+fn back_up(hosts: &Hosts, host: usize, name: &str) -> PathBuf {
+    let file = hosts.folder().join(name).with_extension("strongroom-backup");
     let name = file.to_str().expect("text").to_owned();
     said(&mut command(&hosts.config, host, &["backup", "create", "--out", &name], ""));
     file
@@ -87,19 +77,27 @@ fn everywhere(hosts: &Hosts, label: &str, there: bool) {
     }
 }
 
-/// Returns a backup, and the id of a key that was destroyed after it.
-fn a_stale_backup_brings_nothing_back(hosts: &Hosts, safe: &Path) -> (PathBuf, String) {
+/// Returns a backup, and the id of the key `doomed`. That key and the user `name`, with whom the key `kept` was shared, are
+/// destroyed after the backup.
+fn stale_backup(hosts: &Hosts, name: &str, [kept, doomed]: [&str; 2]) -> (PathBuf, String) {
     let user = hosts.user(A);
-    hosts.pair(user, "kept");
-    hosts.pair(user, "doomed");
-    hosts.strongroom(A, &["user", "create", "bob", "--role", "CU"], "bob-9876");
-    hosts.strongroom(A, &["key", "share", "kept", "--with", "bob"], "");
-    let stale = back_up(hosts, A, safe.join("stale.strongroom-backup"));
-    let doomed = hosts.find(user, "doomed")[0];
-    let id = hosts.unique_id(doomed);
-    assert_eq!(hosts.destroy(user, doomed), CKR_OK);
-    hosts.strongroom(A, &["user", "delete", "bob"], "");
-    everywhere(hosts, "doomed", false);
+    hosts.pair(user, kept);
+    hosts.pair(user, doomed);
+    hosts.strongroom(A, &["user", "create", name, "--role", "CU"], "its-9876");
+    hosts.strongroom(A, &["key", "share", kept, "--with", name], "");
+    let stale = back_up(hosts, A, name);
+    let key = hosts.find(user, doomed)[0];
+    let id = hosts.unique_id(key);
+    assert_eq!(hosts.destroy(user, key), CKR_OK);
+    hosts.strongroom(A, &["user", "delete", name], "");
+    everywhere(hosts, doomed, false);
+    (stale, id)
+}
+
+#[test]
+fn a_stale_backup_brings_nothing_back() {
+    let hosts = &*hosts();
+    let (stale, id) = stale_backup(hosts, "bob", ["stays", "gone"]);
     // An officer has to choose --merge or --new-cluster. A user cannot merge.
     refused(&mut restore(hosts, A, &stale, &["--force"]), &["--merge", "--new-cluster"]);
     for more in [&["--only-user", "bob"][..], &["--only-key", &id]] {
@@ -111,19 +109,20 @@ fn a_stale_backup_brings_nothing_back(hosts: &Hosts, safe: &Path) -> (PathBuf, S
     assert_eq!((&data["users"], &data["objects"]), (&0.into(), &0.into()), "{data}");
     assert_eq!(data["merged"]["destroyed"], 2, "the key and bob: {data}");
     hosts.all_the_same();
-    everywhere(hosts, "doomed", false);
+    everywhere(hosts, "gone", false);
     for host in [A, B, C] {
-        assert_eq!(hosts.log_in(host, BOB).err(), Some(CKR_PIN_INCORRECT));
+        assert_eq!(hosts.log_in(host, b"bob:its-9876").err(), Some(CKR_PIN_INCORRECT));
     }
-    (stale, id)
 }
 
 /// C is cut off and makes keys. Then C is lost, and only its backup has them.
-fn what_a_lost_host_had_is_merged(hosts: &Hosts, safe: &Path) {
+#[test]
+fn what_a_lost_host_had_is_merged() {
+    let hosts = &*hosts();
     hosts.cut(C);
     let user = hosts.user(C);
     hosts.pair(user, "only-on-c");
-    let file = back_up(hosts, C, safe.join("c.strongroom-backup"));
+    let file = back_up(hosts, C, "c");
     let user = hosts.user(A);
     assert!(hosts.find(user, "only-on-c").is_empty());
     let merged = json(&said(&mut restore(hosts, A, &file, &["--merge"])));
@@ -136,15 +135,18 @@ fn what_a_lost_host_had_is_merged(hosts: &Hosts, safe: &Path) {
     everywhere(hosts, "only-on-c", true);
 }
 
-fn an_officer_brings_back_by_name(hosts: &Hosts, (stale, id): &(PathBuf, String)) {
+#[test]
+fn an_officer_brings_back_by_name() {
+    let hosts = &*hosts();
+    let (stale, id) = &stale_backup(hosts, "dan", ["kept", "doomed"]);
     said(&mut restore(hosts, B, stale, &["--merge", "--only-key", id]));
     everywhere(hosts, "doomed", true);
-    said(&mut restore(hosts, A, stale, &["--merge", "--only-user", "bob"]));
+    said(&mut restore(hosts, A, stale, &["--merge", "--only-user", "dan"]));
     for host in [A, B, C] {
-        let bob = soon("bob is back", || hosts.log_in(host, BOB).ok());
-        let key = soon("with what is shared with him", || hosts.find(bob, "kept").first().copied());
-        assert_eq!(hosts.sign(bob, key), CKR_OK);
-        hosts.log_out(bob);
+        let dan = soon("dan is back", || hosts.log_in(host, b"dan:its-9876").ok());
+        let key = soon("with what is shared with him", || hosts.find(dan, "kept").first().copied());
+        assert_eq!(hosts.sign(dan, key), CKR_OK);
+        hosts.log_out(dan);
     }
     hosts.all_the_same();
     // Restored keys can be changed and destroyed like all others.
@@ -158,20 +160,22 @@ fn an_officer_brings_back_by_name(hosts: &Hosts, (stale, id): &(PathBuf, String)
     hosts.all_the_same();
 }
 
-/// Another region, with an etcd of its own and a host with three slots. Slot 0 uses that etcd. Slot 1 uses the first
-/// etcd with another prefix, and slot 2 with the prefix of the first cluster.
+/// Another region: a host with three slots. Slot 0 uses an etcd of its own, if there is one. Slot 1 uses the first etcd with
+/// another prefix, and slot 2 with the prefix of the first cluster.
 struct Far {
-    etcd: Etcd,
-    _wires: Wires,
+    etcd: Option<(Etcd, Wires)>,
     folder: tempfile::TempDir,
     config: PathBuf,
 }
 
 impl Far {
-    fn new(hosts: &Hosts) -> Far {
+    fn new(hosts: &Hosts, has_etcd: bool) -> Far {
         let folder = tempfile::tempdir().expect("temporary folder");
-        let etcd = Etcd::start(folder.path());
-        let wires = etcd.wires();
+        let etcd = has_etcd.then(|| {
+            let etcd = Etcd::start(folder.path());
+            let wires = etcd.wires();
+            (etcd, wires)
+        });
         let near = hosts.config.parent().expect("folder").display().to_string();
         let slot = |id: usize, wires: &Wires, place: &str, prefix: &str| {
             let endpoints: Vec<String> =
@@ -186,13 +190,13 @@ impl Far {
         };
         let near = format!("{near}/");
         let slots = [
-            slot(0, &wires, "", "strongroom/"),
+            etcd.as_ref().map_or_else(String::new, |(_, wires)| slot(0, wires, "", "strongroom/")),
             slot(1, &hosts.wires[A], &near, "strongroom/clone/"),
             slot(2, &hosts.wires[A], &near, "strongroom/"),
         ];
         let config = folder.path().join("far.toml");
         std::fs::write(&config, slots.concat()).expect("configuration");
-        Far { etcd, _wires: wires, folder, config }
+        Far { etcd, folder, config }
     }
 
     fn command(&self, slot: usize, words: &[&str]) -> Command {
@@ -229,8 +233,19 @@ impl Drop for Agent {
     }
 }
 
+#[test]
+fn a_clone_at_another_etcd_has_all_keys_and_gets_later_ones_by_name() {
+    let hosts = &*hosts();
+    let far = Far::new(hosts, true);
+    let _agent = clone(hosts, &far);
+    keys_and_users_are_taken_there(hosts, &far);
+}
+
 /// The clone asks like a host that joins, but becomes no member. Returns its agent.
-fn a_clone_at_another_etcd(hosts: &Hosts, far: &Far) -> Agent {
+fn clone(hosts: &Hosts, far: &Far) -> Agent {
+    hosts.pair(hosts.user(A), "of-a");
+    hosts.pair(hosts.user(C), "of-c");
+    hosts.all_the_same();
     let near = hosts.config.to_str().expect("text");
     let words = ["cluster", "clone", "--from-config", near, "--from-slot", "1", "--name", "far"];
     let mut clone = far.command(0, &words);
@@ -250,8 +265,8 @@ fn a_clone_at_another_etcd(hosts: &Hosts, far: &Far) -> Agent {
     assert!(clone.wait().expect("strongroom").success(), "{told:?}");
     assert!(!far.folder.path().join("far-0/token.clone").exists());
     // The clone has everything, and both clusters have members of their own.
-    far.signs(0, "kept");
-    far.signs(0, "only-on-c");
+    far.signs(0, "of-a");
+    far.signs(0, "of-c");
     let agent = far.agent(0);
     soon("everything is in the far etcd", || {
         let status = json(&said(&mut far.command(0, &["cluster", "status", "--json"])));
@@ -259,9 +274,12 @@ fn a_clone_at_another_etcd(hosts: &Hosts, far: &Far) -> Agent {
         (rows.len() == 1 && rows[0]["pending"] == 0).then_some(())
     });
     let members = |etcd: &Etcd| -> Vec<String> {
-        etcd.keys("strongroom/").into_iter().filter(|key| key.contains("/m/")).collect()
+        etcd.keys("strongroom/")
+            .into_iter()
+            .filter(|key| key.contains("/m/") && !key.contains("/clone/"))
+            .collect()
     };
-    let (here, there) = (members(&hosts.etcd), members(&far.etcd));
+    let (here, there) = (members(&hosts.etcd), members(&far.etcd.as_ref().expect("its etcd").0));
     assert_eq!((here.len(), there.len()), (3, 1));
     assert!(!here.contains(&there[0]));
     let log = hosts.strongroom(A, &["audit", "list", "--json"], "");
@@ -315,8 +333,13 @@ fn keys_and_users_are_taken_there(hosts: &Hosts, far: &Far) {
     assert!(said(&mut far.command(0, &["verify"])).contains(" 0 faults"));
 }
 
-/// A clone from a member's backup. It never takes the place of the cluster, which still exists.
-fn a_clone_of_a_backup(far: &Far, (stale, _): &(PathBuf, String)) {
+#[test]
+fn a_clone_of_a_backup_never_takes_the_place_of_the_cluster() {
+    let hosts = &*hosts();
+    let (far, user) = (Far::new(hosts, false), hosts.user(A));
+    hosts.pair(user, "backed-up");
+    let stale = back_up(hosts, A, "cloned");
+    assert_eq!(hosts.destroy(user, hosts.find(user, "backed-up")[0]), CKR_OK);
     let file = stale.to_str().expect("text");
     refused(&mut far.command(2, &["backup", "restore", file]), &["cluster join", "--new-cluster"]);
     refused(
@@ -325,11 +348,12 @@ fn a_clone_of_a_backup(far: &Far, (stale, _): &(PathBuf, String)) {
     );
     assert!(!far.folder.path().join("far-2/token.db").exists());
     said(&mut far.command(1, &["cluster", "clone", "--from-backup", file, "--name", "cheap"]));
-    far.signs(1, "doomed");
+    far.signs(1, "backed-up");
     let listed = said(&mut far.command(1, &["cluster", "list", "--json"]));
     assert_eq!(json(&listed)["data"]["members"].as_array().map(Vec::len), Some(1), "{listed}");
     // The restored token is in no cluster. It cannot found one in the place of the first cluster, only elsewhere.
     said(&mut far.command(2, &["backup", "restore", file, "--new-cluster"]));
     refused(&mut far.command(2, &["cluster", "init"]), &["There is a cluster of this token", "prefix"]);
     assert!(said(&mut far.command(2, &["verify"])).contains(" 0 faults"));
+    hosts.all_the_same();
 }

@@ -1,9 +1,12 @@
 //! Which process synchronises a host: an agent, which has precedence, a thread of a program that loaded the module, or
 //! the caller of one write. Programs are processes of their own on host B. They fork, are killed, and end in every way.
+//! The tests share one cluster (`cluster/shared.rs`), so each uses names of its own.
 
 #[allow(dead_code)]
 #[path = "cluster/hosts.rs"]
 mod hosts;
+#[path = "cluster/shared.rs"]
+mod shared;
 
 use cryptoki_sys::*;
 use hosts::{A, B, Hosts, LIMIT, soon};
@@ -20,17 +23,15 @@ use std::time::{Duration, Instant};
 const PATIENT: &str = "quorum_timeout_ms = 30000";
 const PATIENT_AND_ALONE: &str = "background = false\nquorum_timeout_ms = 30000";
 
-#[test]
-fn whoever_is_there() {
-    let mut hosts = Hosts::new();
+/// The cluster, without an agent on B.
+fn without_agent() -> shared::Shared {
+    let mut hosts = shared::hosts();
     hosts.kill_agent(B);
-    the_caller_does_it_alone(&hosts);
-    a_caller_survives_a_broken_line(&hosts);
-    one_thread_after_the_other(&hosts);
-    a_child_shares_nothing_with_the_dead(&hosts);
-    an_agent_comes_before_threads(&hosts);
-    nobody_waits_for_the_network(&hosts);
-    every_end_is_a_clean_one(&hosts);
+    hosts
+}
+
+/// Whatever programs left when they were cut off or killed, an agent brings all hosts in step.
+fn nothing_is_lost(hosts: &mut Hosts) {
     hosts.start_agent(B);
     hosts.all_the_same();
 }
@@ -75,7 +76,9 @@ fn median(mut times: Vec<Duration>) -> Duration {
     times[times.len() / 2]
 }
 
-fn the_caller_does_it_alone(hosts: &Hosts) {
+#[test]
+fn without_a_thread_the_caller_sends_its_change() {
+    let hosts = &*without_agent();
     let never = hosts.alone(B, PATIENT_AND_ALONE);
     let config = hosts.alone(B, PATIENT);
     for (what, config, threads) in [("forbidden", &config, "forbidden"), ("switched off", &never, "allowed")]
@@ -117,7 +120,9 @@ fn the_caller_does_it_alone(hosts: &Hosts) {
 }
 
 /// Tested in programs that leave SIGPIPE at its default, which would end them.
-fn a_caller_survives_a_broken_line(hosts: &Hosts) {
+#[test]
+fn a_caller_survives_a_broken_line() {
+    let hosts = &mut *without_agent();
     for config in [hosts.alone(B, "background = false"), hosts.alone(B, "")] {
         let mut role = program(&config, "allowed");
         assert_eq!(role.ask("sigpipe default"), "done");
@@ -131,9 +136,12 @@ fn a_caller_survives_a_broken_line(hosts: &Hosts) {
         soon("it is back", || role.ask("pair mended").starts_with("0:").then_some(()));
         role.end();
     }
+    nothing_is_lost(hosts);
 }
 
-fn one_thread_after_the_other(hosts: &Hosts) {
+#[test]
+fn the_next_program_takes_over_from_one_that_is_killed() {
+    let hosts = &mut *without_agent();
     let config = hosts.alone(B, PATIENT);
     let mut first = program(&config, "allowed");
     let before = memory(first.process());
@@ -167,6 +175,7 @@ fn one_thread_after_the_other(hosts: &Hosts) {
     let first = orphaned(hosts, second, program(&config, "allowed"), "by-its-thread");
     let alone = program(&hosts.alone(B, PATIENT_AND_ALONE), "allowed");
     orphaned(hosts, first, alone, "by-itself").end();
+    nothing_is_lost(hosts);
 }
 
 /// `waits` makes a key while the process that synchronises B is stopped. Then that process is killed.
@@ -204,7 +213,9 @@ fn lines(process: u32, ports: &[u16]) -> usize {
     open(process).iter().filter(|link| sockets.contains(link)).count()
 }
 
-fn a_child_shares_nothing_with_the_dead(hosts: &Hosts) {
+#[test]
+fn a_child_keeps_no_connection_and_no_lock_of_its_parent() {
+    let hosts = &mut *without_agent();
     let config = hosts.alone(B, PATIENT);
     let (mut parent, ports) = (program(&config, "allowed"), &hosts.wires[B].ports);
     kept_by(hosts, parent.process());
@@ -236,6 +247,7 @@ fn a_child_shares_nothing_with_the_dead(hosts: &Hosts) {
     parent.kill();
     kept_by(hosts, child);
     end(child);
+    nothing_is_lost(hosts);
 }
 
 fn send(process: u32, signal: i32) {
@@ -254,7 +266,9 @@ fn says(agent: &mut Child, what: &str) {
     assert!(lines.any(|line| line.contains(what)), "the agent never said {what:?}");
 }
 
-fn an_agent_comes_before_threads(hosts: &Hosts) {
+#[test]
+fn an_agent_comes_before_threads() {
+    let hosts = &*without_agent();
     let config = hosts.alone(B, PATIENT);
     let mut role = program(&config, "allowed");
     kept_by(hosts, role.process());
@@ -279,7 +293,9 @@ fn an_agent_comes_before_threads(hosts: &Hosts) {
     role.end();
 }
 
-fn nobody_waits_for_the_network(hosts: &Hosts) {
+#[test]
+fn a_program_starts_and_ends_without_waiting_for_etcd() {
+    let hosts = &*without_agent();
     let config = hosts.alone(B, "");
     hosts.wires[B].cut();
     let mut role = Role::start(&config, "role_program");
@@ -308,7 +324,9 @@ fn nobody_waits_for_the_network(hosts: &Hosts) {
     role.end();
 }
 
-fn every_end_is_a_clean_one(hosts: &Hosts) {
+#[test]
+fn a_program_with_a_thread_ends_cleanly_in_every_way() {
+    let hosts = &*without_agent();
     let config = hosts.alone(B, "");
     for way in ["exit", "dlclose", "return"] {
         let mut role = program(&config, "allowed");
