@@ -5,6 +5,7 @@ mod vault;
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{P256, bytes, number, yes};
+use pkcs11_tests::steps;
 use pkcs11_tests::{Fixture, PIN, RW, SO_PIN, call, check, fixture, tool_path};
 use std::io::Write;
 use std::process::{Command, Output, Stdio};
@@ -350,4 +351,20 @@ fn programs_get_the_name_of_the_tokens_code() {
     let wrong = vault.command(&["key", "list", "--json"]).env("STRONGROOM_PASSWORD", "no-staple").output();
     let answer: serde_json::Value = serde_json::from_slice(&wrong.expect("strongroom").stdout).expect("JSON");
     assert_eq!(answer["pkcs11_error"], "CKR_PIN_INCORRECT", "{answer}");
+}
+
+/// Each wait costs some milliseconds on a real disk, in every command and every short program.
+#[test]
+fn a_process_that_logs_in_once_waits_for_the_disk_six_times_at_most() {
+    let (vault, tools) = (Vault::new(), tempfile::tempdir().expect("temporary folder"));
+    vault.said(&["key", "create", "signing"]);
+    let (folder, log) = (vault.folder().canonicalize().expect("the folder"), tools.path().join("steps"));
+    let counting = steps::environment(&steps::build(tools.path()), &folder, "count", 0);
+    for words in [&["key", "list"][..], &["crypto", "sign", "signing", "--data", "a text"]] {
+        let ran = vault.command(words).envs(counting.clone()).env("STEPS_LOG", &log).output();
+        assert!(ran.expect("strongroom").status.success(), "{words:?}");
+        let done = std::fs::read_to_string(&log).expect("the steps");
+        let waits: Vec<_> = done.lines().filter(|step| step.starts_with("sync ")).collect();
+        assert!((1..=6).contains(&waits.len()), "{words:?}: {waits:?}");
+    }
 }
