@@ -5,6 +5,7 @@ mod vault;
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{P256, bytes, number, yes};
+use pkcs11_tests::steps;
 use pkcs11_tests::{Fixture, PIN, RW, SO_PIN, call, check, fixture, tool_path};
 use std::io::Write;
 use std::process::{Command, Output, Stdio};
@@ -311,4 +312,59 @@ fn what_nobody_takes_is_no_success_and_no_crash() {
     }
     let ran = vault.command(&["key", "info", "nothing"]).stderr(full()).output().expect("strongroom");
     assert_eq!(ran.status.code(), Some(1));
+}
+
+#[test]
+fn a_process_does_not_steer_the_terminal_of_an_upgrade() {
+    let functions = concat!(env!("CARGO_MANIFEST_DIR"), "/../ci/packaging/system.sh");
+    let script = r#". "$0"; printf 'web\033[2J\n\\033' >/proc/$$/comm; process_name $$"#;
+    assert_eq!(Vault::new().ran("sh", &["-c", script, functions]), b"web??2J?033");
+}
+
+#[test]
+fn the_list_of_keys_names_who_gave_one() {
+    let vault = Vault::new();
+    vault.said(&["key", "create", "own", "--type", "AES-256"]);
+    assert_eq!(vault.keys()[0].get("given_by"), None, "no column where nothing was given");
+    vault.said(&["key", "create", "gift", "--type", "AES-256", "--user", "bob"]);
+    vault.said(&["key", "transfer", "gift", "--to", "user", "--user", "bob"]);
+    let givers: Vec<_> =
+        vault.keys().iter().map(|key| format!("{} {}", key["label"], key["given_by"])).collect();
+    assert_eq!(givers, [r#""gift" "bob""#, r#""own" """#]);
+    let table = vault.said(&["key", "list"]);
+    assert!(table.lines().any(|line| line.contains("gift") && line.contains("bob")), "{table}");
+}
+
+#[test]
+fn what_cannot_be_undone_or_is_lost_is_said() {
+    let vault = Vault::new();
+    assert!(vault.said(&["init", "-h"]).contains("reset_policy"));
+    vault.said(&["key", "create", "www"]);
+    let second = ["key", "generate-symmetric", "aes", "--label", "www", "--key-length-bytes", "32"];
+    let warning = vault.refused(0, &second);
+    assert!(warning.contains("Java loses the alias"), "{warning}");
+}
+
+#[test]
+fn programs_get_the_name_of_the_tokens_code() {
+    let vault = Vault::new();
+    let wrong = vault.command(&["key", "list", "--json"]).env("STRONGROOM_PASSWORD", "no-staple").output();
+    let answer: serde_json::Value = serde_json::from_slice(&wrong.expect("strongroom").stdout).expect("JSON");
+    assert_eq!(answer["pkcs11_error"], "CKR_PIN_INCORRECT", "{answer}");
+}
+
+/// Each wait costs some milliseconds on a real disk, in every command and every short program.
+#[test]
+fn a_process_that_logs_in_once_waits_for_the_disk_six_times_at_most() {
+    let (vault, tools) = (Vault::new(), tempfile::tempdir().expect("temporary folder"));
+    vault.said(&["key", "create", "signing"]);
+    let (folder, log) = (vault.folder().canonicalize().expect("the folder"), tools.path().join("steps"));
+    let counting = steps::environment(&steps::build(tools.path()), &folder, "count", 0);
+    for words in [&["key", "list"][..], &["crypto", "sign", "signing", "--data", "a text"]] {
+        let ran = vault.command(words).envs(counting.clone()).env("STEPS_LOG", &log).output();
+        assert!(ran.expect("strongroom").status.success(), "{words:?}");
+        let done = std::fs::read_to_string(&log).expect("the steps");
+        let waits: Vec<_> = done.lines().filter(|step| step.starts_with("sync ")).collect();
+        assert!((1..=6).contains(&waits.len()), "{words:?}: {waits:?}");
+    }
 }

@@ -96,6 +96,35 @@ fn a_login_gives_nothing_to_a_false_public_key() {
     }
 }
 
+/// Threat model, "Write access": the seal key
+#[test]
+fn sharing_gives_a_false_public_key_only_what_is_shared_with_it() {
+    let house = House::new();
+    let token = house.process();
+    let (alice, bob) = (own_password(&token, "alice"), own_password(&token, "bob"));
+    insert(&token, access(&alice), key("hers", true)).unwrap();
+    let [early, late] =
+        ["early", "late"].map(|label| insert(&token, access(&bob), key(label, true)).unwrap());
+    let attacker = Attacker::alters(&token, "alice", Attack::PublicKey);
+    // Alice shares a key and changes her password. Her login has put the record right before bob shares with her.
+    let there = house.process();
+    let alice = login(&there, Role::User, "alice");
+    let hers = there.find(access(&alice), &named("hers")).unwrap()[0];
+    there.share(access(&alice), hers, &["bob"]).unwrap();
+    token.share(access(&bob), early, &["alice"]).unwrap();
+    assert!(!attacker.opens_something(&token));
+    there.set_pin(access(&alice), b"pw-alice", b"pw-next").unwrap();
+    assert!(!attacker.opens_something(&token));
+    let again = house.process();
+    let alice = again.log_in(Role::User, Some("alice"), b"pw-next").unwrap();
+    assert!(opens(&again, &alice, "early") && opens(&again, &login(&again, Role::User, "bob"), "hers"));
+    // What the threat model leaves open: bob cannot know that her record is false.
+    let attacker = Attacker::alters(&token, "alice", Attack::PublicKey);
+    assert!(!attacker.opens_something(&token));
+    token.share(access(&bob), late, &["alice"]).unwrap();
+    assert!(attacker.opens_something(&token), "if this is closed, the threat model can say so");
+}
+
 /// Threat model, "Etcd and other hosts": is a member
 #[test]
 fn a_member_that_was_taken_over_gets_nobodys_keys() {
@@ -145,6 +174,36 @@ fn a_pin_with_an_unknown_name_locks_nobody() {
     let user = login(&token, Role::User, "user");
     token.set_pin(access(&user), b"pw-user", b"user:horse:correct").unwrap();
     token.log_in(Role::User, None, b"horse:correct").unwrap();
+}
+
+#[test]
+fn a_client_does_not_learn_who_else_there_is() {
+    let house = House::new();
+    let token = house.process();
+    let alice = login(&token, Role::User, "alice");
+    token.set_pin(access(&alice), b"pw-alice", b"alice:bob:horse").unwrap();
+    let bob = token.store().unwrap().user_named("bob").unwrap().unwrap().header.id;
+    let client = house.process();
+    client.admit_only(&["alice".into()]);
+    client.log_in(Role::User, None, b"bob:horse").expect("alice's password, whoever bob is");
+    let answers = |name: &str, id: Id| {
+        let pin = format!("{name}:pw-bob").into_bytes();
+        let nobody = Access { login: None, write: true, session: 0 };
+        [
+            client.log_in(Role::User, None, &pin).err(),
+            client.log_in(Role::Officer, None, &pin).err(),
+            client.log_in(Role::User, Some(name), b"pw-bob").err(),
+            client.log_in(Role::User, Some(&id.to_string()), b"pw-bob").err(),
+            client.set_pin(nobody, &pin, b"pw-other").err(),
+        ]
+    };
+    let unknown = answers("nobody", Id([7; 16]));
+    assert!(unknown.iter().all(Option::is_some));
+    assert_eq!((answers("bob", bob), answers("so", bob)), (unknown, unknown));
+    for name in ["alice", "bob", "so"] {
+        assert_eq!(token.user(name).unwrap().unwrap().failures, 0, "{name}");
+    }
+    client.log_in(Role::User, None, b"alice:bob:horse").unwrap();
 }
 
 #[test]
