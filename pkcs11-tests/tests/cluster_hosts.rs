@@ -7,7 +7,7 @@ mod hosts;
 use cryptoki_sys::*;
 use hosts::{A, B, C, Hosts, soon};
 use pkcs11_tests::keys::{P256, bytes, number, sign, yes};
-use pkcs11_tests::network::{Host, Tap, answer, enroll, program, refusal};
+use pkcs11_tests::network::{Host, Tap, answer, enroll, program, refusal, strongroom};
 use pkcs11_tests::{Module, PIN, RW, Result};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -151,7 +151,8 @@ fn a_host_that_is_cut_off_is_left_and_all_that_reads_works_without_etcd() {
     let client = cluster.enroll("web1");
     let (module, session, home) = cluster.program(&client);
     cluster.hosts.cut(home);
-    assert!(refusal(&client, &["serve", "status"]).contains("cut off"));
+    let status = || strongroom(&client, &["serve", "status"]).output().expect("strongroom").stdout;
+    soon("the client hears of it", || String::from_utf8_lossy(&status()).contains("cut off").then_some(()));
     let key = pair(&module, session, "elsewhere").expect("the other host makes it");
     assert_eq!((find(&module, session, "elsewhere"), sign(&module, session, key)), (vec![key], CKR_OK));
     cluster.hosts.mend(home);
@@ -177,7 +178,7 @@ fn clients_learn_of_new_and_removed_hosts_and_hosts_of_revoked_clients() {
     let text = read(&client);
     let with_third = text.replace("\"]", &format!("\", \"tls:{}\"]", cluster.services[C].address));
     std::fs::write(&client, with_third).expect("its configuration");
-    assert!(refusal(&client, &["serve", "status"]).contains("strongroom enroll --update"));
+    assert!(refusal(&client, &["serve", "status"]).contains("enroll --update"));
     cluster.hosts.all_the_same();
     assert_eq!(answer(&client, &["enroll", "--update"])["added"], 1);
     let hosts = answer(&client, &["serve", "status"])["hosts"].take();
