@@ -3,14 +3,15 @@
 //! A call may take minutes, such as one that makes an RSA key of 8192 bits. It keeps only its own connection waiting. So when
 //! nothing came for a while, the client asks the service over another one.
 
-use crate::protocol::STATUS;
-use rustix::net::sockopt::{Timeout, set_socket_timeout};
-use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, socket_with};
+use crate::socket::open;
 use std::io::{Error, ErrorKind, Read, Result, Write};
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
-use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+
+/// The first byte of a connection that asks for a sign of life, or who is connected. Clients of p11-kit send the number of their
+/// protocol, which is small.
+pub const STATUS: u8 = 0xff;
 
 /// How long nothing may come in a call before the service is asked.
 const SILENCE: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 10 });
@@ -20,15 +21,6 @@ const SILENCE_OF_HOST: Duration = Duration::from_millis(400);
 pub const ANSWER: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 20 });
 /// How long a connection waits for its greeting: as long as systemd lets a service start.
 pub const START: Duration = Duration::from_secs(90);
-
-/// A connection to a socket. To connect, to read and to write fail with `WouldBlock` when nothing moved for so long.
-pub fn open(path: &Path, patience: Duration) -> Result<UnixStream> {
-    let socket = socket_with(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
-    set_socket_timeout(&socket, Timeout::Send, Some(patience))?;
-    set_socket_timeout(&socket, Timeout::Recv, Some(patience))?;
-    rustix::net::connect(&socket, &SocketAddrUnix::new(path)?)?;
-    Ok(socket.into())
-}
 
 /// A connection to `HOST:PORT`, and the address that took it. Each address of the name has so long.
 pub(crate) fn connect(host: &str, patience: Duration) -> Result<(TcpStream, SocketAddr)> {
@@ -43,7 +35,7 @@ pub(crate) fn connect(host: &str, patience: Duration) -> Result<(TcpStream, Sock
 }
 
 /// Whether a service at `HOST:PORT` shows a sign of life within this time.
-pub(crate) fn answers(host: &str, patience: Duration) -> bool {
+pub fn answers(host: &str, patience: Duration) -> bool {
     host.to_socket_addrs().is_ok_and(|mut addresses| addresses.any(|address| host_answers(address, patience)))
 }
 

@@ -3,10 +3,9 @@
 use crate::address::{Address, RemoteSlot};
 use crate::alive::{self, Watch};
 use crate::identity::Identity;
+use crate::socket;
 use crate::stream::Stream;
 use crate::tls::{self, PublicKey};
-use nix::unistd::User;
-use rustix::net::sockopt::socket_peercred;
 use std::io::{self, ErrorKind};
 use std::path::Path;
 use std::sync::OnceLock;
@@ -31,9 +30,11 @@ impl Times {
     };
 
     /// For a host, while the others have failed. They may be back by now.
+    #[cfg(unix)]
     pub const LAST: Times = Times { answer: Duration::from_secs(5), ..Times::ONE_OF_SEVERAL };
 
     /// For a slot's only host.
+    #[cfg(unix)]
     pub const ONLY: Times = Times { connect: Duration::from_secs(5), answer: alive::ANSWER, ..Times::LAST };
 
     pub const fn of_socket(patience: Duration) -> Times {
@@ -62,6 +63,7 @@ impl Dialer {
     }
 
     /// The same for a forked child. It waits for no thread of its parent.
+    #[cfg(unix)]
     pub fn for_child(&self) -> Dialer {
         let identity = self.identity.get().cloned().map_or_else(OnceLock::new, OnceLock::from);
         Dialer { slot: self.slot.clone(), identity, enrolls_at: None }
@@ -104,16 +106,8 @@ impl Dialer {
     }
 
     fn socket(&self, path: &Path, times: Times) -> io::Result<Stream> {
-        let stream = alive::open(path, times.connect)?;
-        // Whoever can write to the socket's folder can put a socket of their own in its place.
-        if let Some(wanted) = &self.slot.account {
-            let listens = socket_peercred(&stream)?.uid.as_raw();
-            // systemd opens the sockets of the services that it starts, as root.
-            if listens != 0 && number(wanted) != Some(listens) {
-                let why = format!("account {listens} listens there, and service_account is {wanted:?}");
-                return Err(io::Error::other(why));
-            }
-        }
+        let stream = socket::open(path, times.connect)?;
+        self.slot.account.iter().try_for_each(|wanted| socket::is_of(&stream, wanted))?;
         Ok(Stream::plain(stream))
     }
 }
@@ -124,10 +118,4 @@ pub fn greeted(stream: &mut Stream, address: &Address) -> io::Result<()> {
         stream.watch(Watch::of_socket(path))?;
     }
     stream.limit(None)
-}
-
-/// The number of an account of this host, from its name or number.
-fn number(account: &str) -> Option<u32> {
-    let named = || Some(User::from_name(account).ok()??.uid.as_raw());
-    account.parse().ok().or_else(named)
 }

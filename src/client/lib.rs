@@ -5,7 +5,7 @@
 //!
 //! | file | what it is for |
 //! |---|---|
-//! | `address`, `dial`, `stream` | where a service is, and a connection to it |
+//! | `address`, `dial`, `socket`, `stream` | where a service is, and a connection to it |
 //! | `tls`, `identity`, `enrolment` | how a client and the hosts of a token know each other |
 //! | `alive`, `waiting` | whether a service hangs, and how to wait for it |
 //! | `incoming` | the bytes that come in, by any protocol |
@@ -17,44 +17,70 @@
 //! | `comeback`, `login`, `objects`, `saved`, `search` | what a program has back after its service ended |
 //! | `calls`, `journal`, `numbers`, `tries` | which calls may be made again, and how |
 //! | `command` | the protocol of the command `strongroom`, with its connection |
+//! | `windows/` | what is different there |
 //! | `error`, `lock`, `descriptors` | error codes, the order of locks, open sockets. They are here because both ends need them |
 #![forbid(unsafe_code)]
 
 mod address;
 pub mod alive;
-mod calls;
-mod changes;
-mod comeback;
 pub mod command;
-mod connection;
-pub mod descriptors;
 mod dial;
 #[cfg(test)]
 #[path = "../dice.rs"]
 mod dice;
 pub mod enrolment;
 pub mod error;
-mod hosts;
 pub mod identity;
 pub mod incoming;
-mod journal;
 pub mod lock;
-mod login;
-mod numbers;
-mod objects;
+#[cfg(windows)]
+#[path = "windows/place.rs"]
+pub mod place;
 pub mod protocol;
-mod routes;
-mod saved;
-mod search;
-pub mod sessions;
-pub mod slot;
+#[cfg_attr(windows, path = "windows/socket.rs")]
+pub mod socket;
 pub mod stream;
 pub mod tls;
-mod tries;
+#[cfg_attr(windows, path = "windows/waiting.rs")]
 mod waiting;
+
+// What PKCS#11 programs need. Their calls carry the C structures of Linux.
+#[cfg(unix)]
+mod calls;
+#[cfg(unix)]
+mod changes;
+#[cfg(unix)]
+mod comeback;
+#[cfg(unix)]
+mod connection;
+#[cfg(unix)]
+pub mod descriptors;
+#[cfg(unix)]
+mod hosts;
+#[cfg(unix)]
+mod journal;
+#[cfg(unix)]
+mod login;
+#[cfg(unix)]
+mod numbers;
+#[cfg(unix)]
+mod objects;
+#[cfg(unix)]
+mod routes;
+#[cfg(unix)]
+mod saved;
+#[cfg(unix)]
+mod search;
+#[cfg(unix)]
+pub mod sessions;
+#[cfg(unix)]
+pub mod slot;
+#[cfg(unix)]
+mod tries;
 
 pub use address::{Address, MOST_HOSTS, RemoteSlot};
 use error::Result;
+#[cfg(unix)]
 pub use objects::is_of_session;
 
 /// Asks the program's heap whether there is memory for so many bytes. `HostMemory` if not.

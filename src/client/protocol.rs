@@ -27,10 +27,6 @@ pub const VERSION: u8 = 0x81;
 /// What newer versions will say. The greeting is the same in all versions. 0x82 is left to another protocol.
 const NEWER: std::ops::RangeInclusive<u8> = 0x83..=0x8f;
 
-/// The first byte of a connection that asks who is connected. Clients of p11-kit send the number of their protocol, which
-/// is small.
-pub const STATUS: u8 = 0xff;
-
 /// The first byte of a connection that ends the logins of a user, whose name follows. The answer is their number, in decimal.
 pub const LOG_OUT: u8 = 0xfe;
 

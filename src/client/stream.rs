@@ -3,6 +3,7 @@
 use crate::alive::Watch;
 use crate::tls::failure;
 use crate::waiting::Patience;
+use rustix::net::{SendFlags, send};
 use rustls::server::Acceptor;
 use rustls::{ClientConnection, Connection, ServerConfig};
 pub use socket2::Socket;
@@ -15,6 +16,9 @@ use std::time::{Duration, Instant};
 const KEEPALIVE: Duration = Duration::from_secs(15);
 /// A connection ends when the other machine has acknowledged nothing for so long.
 const UNACKNOWLEDGED: Duration = Duration::from_secs(20);
+
+/// SIGPIPE would end most programs.
+const QUIETLY: SendFlags = cfg_select! { unix => SendFlags::NOSIGNAL, _ => SendFlags::empty() };
 
 pub struct Stream {
     wire: Wire,
@@ -60,9 +64,7 @@ impl Read for Wire {
 
 impl Write for Wire {
     fn write(&mut self, bytes: &[u8]) -> Result<usize> {
-        // SIGPIPE would end most programs.
-        let flags = rustix::net::SendFlags::NOSIGNAL;
-        self.patiently(|wire| Ok(rustix::net::send(&*wire.socket, bytes, flags)?))
+        self.patiently(|wire| Ok(send(&*wire.socket, bytes, QUIETLY)?))
     }
 
     fn flush(&mut self) -> Result<()> {
@@ -104,7 +106,8 @@ impl Stream {
 
     fn time_out_after(&self, time: Option<Duration>) -> Result<()> {
         self.socket().set_read_timeout(time)?;
-        self.socket().set_write_timeout(time)
+        // A write of Windows that timed out cannot go on.
+        self.socket().set_write_timeout(if cfg!(windows) { Some(UNACKNOWLEDGED) } else { time })
     }
 
     /// The client's half of the TLS handshake.
@@ -141,6 +144,7 @@ impl Stream {
         let socket = self.socket();
         socket.set_tcp_nodelay(true)?;
         socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE / 3))?;
+        #[cfg(unix)]
         socket.set_tcp_user_timeout(Some(UNACKNOWLEDGED))?;
         while tls.is_handshaking() || tls.wants_write() {
             tls.complete_io(&mut self.wire)?;

@@ -23,7 +23,8 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
-use strongroom_client::protocol::{LOG_OUT, STATUS, agreed};
+use strongroom_client::alive::STATUS;
+use strongroom_client::protocol::{LOG_OUT, agreed};
 use strongroom_client::stream::{Socket, Stream};
 
 /// A mechanism that needs more stack gets one of its own.

@@ -98,6 +98,11 @@ impl Connection {
         self.most
     }
 
+    /// From now on, a host that hangs is soon given up: the caller goes on at another one.
+    pub fn is_one_of_several(&self) {
+        self.stream.borrow_mut().allow(Times::ONE_OF_SEVERAL.answer);
+    }
+
     /// Whether the service ended, and the session with it.
     pub fn is_over(&self) -> bool {
         self.is_over.get()

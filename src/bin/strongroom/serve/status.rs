@@ -11,8 +11,8 @@ use std::io::{Read, Write};
 use std::net::Shutdown;
 use std::path::{Path, PathBuf};
 use strongroom::config::{Address, RemoteSlot};
-use strongroom_client::alive;
-use strongroom_client::protocol::{LOG_OUT, STATUS};
+use strongroom_client::alive::{self, STATUS};
+use strongroom_client::protocol::LOG_OUT;
 
 #[derive(clap::Args)]
 pub struct Status {
@@ -146,7 +146,7 @@ pub fn clients(socket: &Path) -> std::io::Result<Vec<Client>> {
 }
 
 fn asked(socket: &Path, question: &[u8]) -> std::io::Result<String> {
-    let mut stream = alive::open(socket, alive::ANSWER)?;
+    let mut stream = strongroom_client::socket::open(socket, alive::ANSWER)?;
     stream.write_all(question)?;
     stream.shutdown(Shutdown::Write)?;
     let mut answer = Vec::new();

@@ -1,0 +1,35 @@
+//! A service's Unix socket.
+
+use nix::unistd::User;
+use rustix::net::sockopt::{Timeout, set_socket_timeout, socket_peercred};
+use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with};
+use std::io::{Error, Result};
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::time::Duration;
+
+/// A connection to a socket. To connect, to read and to write fail with `WouldBlock` when nothing moved for so long.
+pub fn open(path: &Path, patience: Duration) -> Result<UnixStream> {
+    let socket = socket_with(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
+    set_socket_timeout(&socket, Timeout::Send, Some(patience))?;
+    set_socket_timeout(&socket, Timeout::Recv, Some(patience))?;
+    connect(&socket, &SocketAddrUnix::new(path)?)?;
+    Ok(socket.into())
+}
+
+/// Checks the account that the service runs as (`service_account`). Whoever can write to the socket's folder can put a socket of
+/// their own in its place, and would get the PINs of programs that connect. The kind of the error is `Other`.
+pub(crate) fn is_of(stream: &UnixStream, wanted: &str) -> Result<()> {
+    let listens = socket_peercred(stream)?.uid.as_raw();
+    // systemd opens the sockets of the services that it starts, as root.
+    if listens == 0 || number(wanted) == Some(listens) {
+        return Ok(());
+    }
+    Err(Error::other(format!("account {listens} listens there, and service_account is {wanted:?}")))
+}
+
+/// The number of an account of this host, from its name or number.
+fn number(account: &str) -> Option<u32> {
+    let named = || Some(User::from_name(account).ok()??.uid.as_raw());
+    account.parse().ok().or_else(named)
+}

@@ -1,0 +1,14 @@
+//! Windows reaches tokens on other hosts only.
+
+use std::io::{Error, ErrorKind, Result};
+use std::net::TcpStream;
+use std::path::Path;
+use std::time::Duration;
+
+pub fn open(_: &Path, _: Duration) -> Result<TcpStream> {
+    Err(Error::new(ErrorKind::Unsupported, "Windows has no service at a socket"))
+}
+
+pub(crate) fn is_of(_: &TcpStream, _: &str) -> Result<()> {
+    Err(ErrorKind::Unsupported.into())
+}
