@@ -213,7 +213,7 @@ pub fn full(hosts: &mut Hosts) {
         hosts.etcd.control(words);
     }
     hosts.etcd.compact();
-    hosts.etcd.control(&["defrag"]);
+    hosts.etcd.control(&["defrag", "--command-timeout=60s"]);
     hosts.etcd.control(&["alarm", "disarm"]);
     [A, B, C].iter().for_each(|host| hosts.connected(*host));
     everywhere(hosts, &["local-without-room"]);
