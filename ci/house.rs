@@ -69,10 +69,10 @@ fn sources() -> Vec<(PathBuf, String)> {
 }
 
 /// The room that a file belongs to; `None` for lib.rs, the command and the module, which may use every room, and for the
-/// client, which cannot use any.
+/// client and Windows' packages, which cannot use any.
 fn room(path: &Path) -> Option<String> {
     let first = path.iter().next()?.to_str()?.trim_end_matches(".rs").to_owned();
-    (!["lib", "bin", "client", "module"].contains(&first.as_str())).then_some(first)
+    (!["lib", "bin", "client", "module", "windows"].contains(&first.as_str())).then_some(first)
 }
 
 /// The lines of a file that are not comments, with their numbers.
@@ -249,6 +249,9 @@ fn nothing_is_freed_that_the_c_library_made() {
 fn is_beside_c(path: &Path) -> bool {
     path.starts_with("ffi")
         || path.starts_with("module")
+        || ["memory", "system", "table"]
+            .iter()
+            .any(|file| path == Path::new(&format!("windows/ksp/{file}.rs")))
         || path.starts_with("service/p11_kit")
         || path == Path::new("service/activation.rs")
         || path == Path::new("service/peer.rs")

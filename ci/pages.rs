@@ -187,14 +187,15 @@ fn each_assumption_about_others_has_a_test() {
 #[test]
 fn each_package_is_explained() {
     let page = fs::read_to_string(root().join("docs/dependencies.md")).expect("the page");
-    for manifest in
-        ["Cargo.toml", "src/sync/Cargo.toml", "src/bin/strongroom/Cargo.toml", "pkcs11-tests/Cargo.toml"]
-    {
-        let text = fs::read_to_string(root().join(manifest)).expect("a manifest");
+    for package in [".", "src/client", "src/sync", "src/bin/strongroom", "src/windows/ksp", "pkcs11-tests"] {
+        let manifest = format!("{package}/Cargo.toml");
+        let text = fs::read_to_string(root().join(&manifest)).expect("a manifest");
         let text: toml::Table = text.parse().expect("TOML");
-        let packages =
-            ["dependencies", "dev-dependencies"].into_iter().filter_map(|list| text.get(list)?.as_table());
-        for name in packages.flat_map(|list| list.keys()) {
+        let systems =
+            text.get("target").and_then(toml::Value::as_table).into_iter().flat_map(|all| all.values());
+        let parts = systems.filter_map(toml::Value::as_table).chain([&text]);
+        let lists = parts.flat_map(|part| ["dependencies", "dev-dependencies"].map(|list| part.get(list)));
+        for name in lists.flatten().filter_map(toml::Value::as_table).flat_map(|list| list.keys()) {
             let is_ours = name.starts_with("strongroom") || name == "pkcs11-tests";
             assert!(
                 is_ours || page.contains(&format!("`{name}`")),

@@ -1,0 +1,155 @@
+//! The kinds of keys, and their public halves in the forms of Windows and of the token.
+
+use crate::Result;
+use crate::fields::{Template, Value};
+use cryptoki_sys::*;
+use windows_sys::Win32::Foundation::{NTE_BAD_TYPE, NTE_NOT_SUPPORTED};
+use windows_sys::Win32::Security::Cryptography::*;
+
+pub struct Algorithm {
+    pub name: &'static str,
+    pub group: &'static str,
+    /// The name of the curve in Windows, and its CKA_EC_PARAMS. Empty for RSA.
+    pub curve: (&'static str, &'static [u8]),
+    /// The bits of a key: the least, the most, the step between, and the default.
+    pub lengths: [u32; 4],
+    /// What a blob with its public half begins with.
+    magic: u32,
+}
+
+const fn ecdsa(name: &'static str, curve: (&'static str, &'static [u8]), bits: u32, magic: u32) -> Algorithm {
+    Algorithm { name, group: "ECDSA", curve, lengths: [bits, bits, 0, bits], magic }
+}
+
+pub static ALL: [Algorithm; 4] = [
+    Algorithm {
+        name: "RSA",
+        group: "RSA",
+        curve: ("", &[]),
+        lengths: [2048, 8192, 1024, 2048],
+        magic: BCRYPT_RSAPUBLIC_MAGIC,
+    },
+    ecdsa(
+        "ECDSA_P256",
+        ("nistP256", b"\x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x07"),
+        256,
+        BCRYPT_ECDSA_PUBLIC_P256_MAGIC,
+    ),
+    ecdsa("ECDSA_P384", ("nistP384", b"\x06\x05\x2b\x81\x04\x00\x22"), 384, BCRYPT_ECDSA_PUBLIC_P384_MAGIC),
+    ecdsa("ECDSA_P521", ("nistP521", b"\x06\x05\x2b\x81\x04\x00\x23"), 521, BCRYPT_ECDSA_PUBLIC_P521_MAGIC),
+];
+
+impl Algorithm {
+    pub fn named(name: &str) -> Result<&'static Algorithm> {
+        ALL.iter().find(|algorithm| algorithm.name.eq_ignore_ascii_case(name)).ok_or(NTE_NOT_SUPPORTED)
+    }
+
+    /// The algorithm of a key of the token, if Windows can use it.
+    pub fn of(key_type: u64, curve: &[u8]) -> Option<&'static Algorithm> {
+        ALL.iter().find(|algorithm| algorithm.key_type() == key_type && algorithm.curve.1 == curve)
+    }
+
+    pub fn is_rsa(&self) -> bool {
+        self.curve.1.is_empty()
+    }
+
+    fn key_type(&self) -> u64 {
+        if self.is_rsa() { CKK_RSA } else { CKK_EC }
+    }
+
+    pub fn operations(&self) -> u32 {
+        NCRYPT_SIGNATURE_OPERATION | if self.is_rsa() { NCRYPT_ASYMMETRIC_ENCRYPTION_OPERATION } else { 0 }
+    }
+
+    /// The mechanism that makes a pair of so many bits, and what its public template needs.
+    pub fn generation(&self, bits: u32) -> (&'static str, (u64, Value)) {
+        match self.is_rsa() {
+            true => ("CKM_RSA_PKCS_KEY_PAIR_GEN", (CKA_MODULUS_BITS, Value::Number(bits.into()))),
+            false => ("CKM_EC_KEY_PAIR_GEN", (CKA_EC_PARAMS, Value::Bytes(self.curve.1.to_vec()))),
+        }
+    }
+}
+
+pub struct PublicKey {
+    pub algorithm: &'static Algorithm,
+    /// The exponent and the modulus, or the point's x and y. Big-endian.
+    parts: [Vec<u8>; 2],
+}
+
+impl PublicKey {
+    /// `info`: the SubjectPublicKeyInfo, which ends with the point.
+    pub fn new(
+        algorithm: &'static Algorithm,
+        (exponent, modulus): (&[u8], &[u8]),
+        info: &[u8],
+    ) -> Option<PublicKey> {
+        let without_zeros = |number: &[u8]| number.iter().copied().skip_while(|byte| *byte == 0).collect();
+        let parts: [Vec<u8>; 2] = if algorithm.is_rsa() {
+            [exponent, modulus].map(without_zeros)
+        } else {
+            let length = algorithm.lengths[0].div_ceil(8) as usize;
+            let (x, y) = info.get(info.len().checked_sub(2 * length)?..)?.split_at(length);
+            [x.to_vec(), y.to_vec()]
+        };
+        parts.iter().all(|part| !part.is_empty()).then_some(PublicKey { algorithm, parts })
+    }
+
+    pub fn bits(&self) -> u32 {
+        match &self.parts[1][..] {
+            modulus @ [first, ..] if self.algorithm.is_rsa() => {
+                8 * modulus.len() as u32 - first.leading_zeros()
+            }
+            _ => self.algorithm.lengths[0],
+        }
+    }
+
+    /// The bytes of a signature, and of a ciphertext.
+    pub fn block(&self) -> usize {
+        self.parts[1].len() * if self.algorithm.is_rsa() { 1 } else { 2 }
+    }
+
+    /// The key as NCryptExportKey gives it.
+    pub fn blob(&self, kind: &str) -> Result<Vec<u8>> {
+        let words = |words: &[u32]| words.iter().flat_map(|word| word.to_le_bytes()).collect::<Vec<u8>>();
+        let ([first, second], magic) = (&self.parts, self.algorithm.magic);
+        let head = match (kind, self.algorithm.is_rsa()) {
+            ("PUBLICBLOB" | "RSAPUBLICBLOB", true) => {
+                words(&[magic, self.bits(), first.len() as u32, second.len() as u32, 0, 0])
+            }
+            ("PUBLICBLOB" | "ECCPUBLICBLOB", false) => words(&[magic, first.len() as u32]),
+            // The old interface's form, whose numbers are little-endian.
+            ("CAPIPUBLICBLOB", true) if first.len() <= 4 => {
+                let exponent = first.iter().fold(0, |number, byte| number << 8 | u32::from(*byte));
+                let head = words(&[
+                    PUBLICKEYBLOB | CUR_BLOB_VERSION << 8,
+                    CALG_RSA_KEYX,
+                    magic,
+                    self.bits(),
+                    exponent,
+                ]);
+                return Ok(head.into_iter().chain(second.iter().rev().copied()).collect());
+            }
+            ("RSAPUBLICBLOB" | "ECCPUBLICBLOB" | "CAPIPUBLICBLOB", _) => return Err(NTE_BAD_TYPE),
+            _ => return Err(NTE_NOT_SUPPORTED),
+        };
+        Ok([&head[..], first, second].concat())
+    }
+
+    /// The key as an object of a session, which verifies and encrypts.
+    pub fn template(&self) -> Template {
+        let ([first, second], bytes) = (&self.parts, |bytes: &[u8]| Value::Bytes(bytes.to_vec()));
+        let mut template = vec![
+            (CKA_CLASS, Value::Number(CKO_PUBLIC_KEY)),
+            (CKA_KEY_TYPE, Value::Number(self.algorithm.key_type())),
+            (CKA_VERIFY, Value::Flag(true)),
+        ];
+        if self.algorithm.is_rsa() {
+            let numbers = [(CKA_PUBLIC_EXPONENT, bytes(first)), (CKA_MODULUS, bytes(second))];
+            template.extend(numbers.into_iter().chain([(CKA_ENCRYPT, Value::Flag(true))]));
+        } else {
+            let point = [&[4][..], first, second].concat();
+            template.extend([(CKA_EC_PARAMS, bytes(self.algorithm.curve.1)), (CKA_EC_POINT, bytes(&point))]);
+        }
+        template
+    }
+}
