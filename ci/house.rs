@@ -258,6 +258,7 @@ fn is_beside_c(path: &Path) -> bool {
         || path.starts_with("store/vfs")
         || path == Path::new("store/vfs.rs")
         || path == Path::new("bin/strongroom/key/import/pkcs11/module.rs")
+        || path == Path::new("bin/strongroom/windows/calls.rs")
 }
 
 #[test]

@@ -25,23 +25,41 @@
 //! [`lock`], [`error`] and [`descriptors`] are files of that package, because it needs them and cannot use this one.
 //!
 //! To add a mechanism of a known family, add a row in its file under `mechanism/`.
+//!
+//! Windows has no token of its own, only the command as a client. There `audit`, `session`, `store` and `token` are their files
+//! `plain.rs`, and `service` is its folder `command`.
+
+// What only a token calls is unused there. Some numbers that `cryptoki-sys` gives 32 bits have 64 already.
+#![cfg_attr(windows, allow(dead_code, clippy::unnecessary_cast))]
 
 // AWS-LC's FIPS module has the same functions. The `fips` build uses it under the usual crate's name.
 #[cfg(feature = "fips")]
 extern crate aws_lc_fips_sys as aws_lc_sys;
 
+#[cfg_attr(windows, path = "audit/plain.rs")]
 pub mod audit;
 mod complaint;
 pub mod config;
 pub mod crypto;
 #[cfg(test)]
 mod dice;
+#[cfg(unix)]
 pub mod ffi;
 pub mod mechanism;
 pub mod object;
+#[cfg(unix)]
 pub mod service;
+#[cfg(windows)]
+pub mod service {
+    pub mod command;
+}
+#[cfg_attr(windows, path = "session/plain.rs")]
 pub mod session;
+#[cfg_attr(windows, path = "store/plain.rs")]
 pub mod store;
+#[cfg_attr(windows, path = "token/plain.rs")]
 pub mod token;
 
-pub use strongroom_client::{descriptors, error, lock};
+#[cfg(unix)]
+pub use strongroom_client::descriptors;
+pub use strongroom_client::{error, lock};

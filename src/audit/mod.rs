@@ -11,7 +11,10 @@
 //! that does it.
 
 pub mod chain;
+mod plain;
 pub mod syslog;
+
+pub use plain::{from_hex, hex, writable};
 
 use crate::crypto::Hash;
 use crate::error::{Error, Result};
@@ -21,7 +24,7 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::mem::ManuallyDrop;
 use std::sync::OnceLock;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 macro_rules! events {
     ($($(#[$says:meta])* $event:ident = $name:literal,)*) => {
@@ -274,13 +277,6 @@ pub fn time(at: SystemTime) -> String {
     humantime::format_rfc3339_micros(writable(at)).to_string()
 }
 
-/// The time itself, or the nearest one from 1970 to 9999. `humantime` panics at others, and a host's clock may show
-/// anything after its battery was empty.
-pub fn writable(at: SystemTime) -> SystemTime {
-    const LAST: Duration = Duration::from_secs(253_402_300_799);
-    at.clamp(SystemTime::UNIX_EPOCH, SystemTime::UNIX_EPOCH + LAST)
-}
-
 thread_local! {
     /// The client whose call this thread of a service answers. Without a destructor: other libraries may still call
     /// this one while a thread ends.
@@ -399,16 +395,6 @@ pub fn hash(line: &[u8]) -> [u8; 32] {
     let mut out = [0; 32];
     out.copy_from_slice(&Hash::Sha256.digest(line));
     out
-}
-
-/// Lower-case hex.
-pub fn hex(bytes: &[u8]) -> String {
-    base16ct::lower::encode_string(bytes)
-}
-
-/// The bytes of a text in hex; `None` if it is not hex.
-pub fn from_hex(text: &str) -> Option<Vec<u8>> {
-    base16ct::mixed::decode_vec(text).ok()
 }
 
 #[cfg(test)]

@@ -3,6 +3,8 @@
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
+#[cfg(windows)]
+use strongroom_client::place::find as usual;
 
 /// The configuration file to read, if there is one.
 pub(super) fn find(argument: Option<&str>) -> Option<PathBuf> {
@@ -12,6 +14,11 @@ pub(super) fn find(argument: Option<&str>) -> Option<PathBuf> {
             return Some(path.to_owned());
         }
     }
+    usual()
+}
+
+#[cfg(unix)]
+fn usual() -> Option<PathBuf> {
     if let Some(path) = variable("STRONGROOM_CONFIG") {
         return Some(path.into());
     }

@@ -10,6 +10,7 @@
 //! panic); secrets are returned as [`Secret`]; keys are `Send + Sync`, and many threads can use one at once without a
 //! lock of ours.
 
+#[cfg(unix)]
 pub mod argon2id;
 pub mod chacha20;
 pub mod client;
@@ -19,10 +20,12 @@ pub mod dh;
 pub mod ec;
 pub mod ed448;
 pub mod edwards;
+#[cfg_attr(windows, path = "guarded/windows.rs")]
 pub mod guarded;
 pub mod hash;
 pub mod hpke;
 pub mod hss;
+#[cfg(unix)]
 pub mod memory_limit;
 pub mod ml_dsa;
 pub mod ml_kem;

@@ -6,8 +6,9 @@
 //! that, both end, because the cipher has already advanced. Some decryptions hold plaintext back (padding, or a tag
 //! to verify): C_DecryptFinal returns it, and the caller passes it on to the other operation, as the standard says.
 
+use super::Purpose;
 use super::library::Library;
-use super::running::{Operations, Output, Purpose};
+use super::running::{Operations, Output};
 use crate::error::{Error, Result};
 
 /// Gives the other operation its part of the plaintext.

@@ -8,8 +8,9 @@
 //!
 //! Digests ask for nothing, not even after C_DigestKey: it takes only keys whose value the caller may read.
 
+use super::Purpose;
 use super::library::Library;
-use super::running::{KeyCheck, Operation, Origin, Purpose, Work};
+use super::running::{KeyCheck, Operation, Origin, Work};
 use super::state::{Session, State};
 use crate::error::{Error, Result};
 use crate::lock::MutexGuard;

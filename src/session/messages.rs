@@ -2,9 +2,10 @@
 //! parts. An error in a message ends only that message. The operation over all of them continues until
 //! C_Message…Final, a logout, or until the key may no longer be used.
 
+use super::Purpose;
 use super::key_check::key_use;
 use super::library::Library;
-use super::running::{Messages, Origin, Output, Progress, Purpose, Work};
+use super::running::{Messages, Origin, Output, Progress, Work};
 use super::state::Session;
 use crate::crypto::{Direction, Secret};
 use crate::error::{Error, Result};

@@ -1,10 +1,11 @@
 //! The one life cycle of operations: init, one-shot or parts, length queries, buffers that are too
 //! small, and the end (PKCS#11 3.2 §5.2, §5.8 to §5.14). `running` decides whether an operation continues or ends.
 
+use super::Purpose;
 use super::key_check::{key_use, look_up, needs};
 use super::library::Library;
 use super::parameter;
-use super::running::{KeyCheck, Messages, NO_KEY, Operation, Origin, Output, Purpose, Recent, Work};
+use super::running::{KeyCheck, Messages, NO_KEY, Operation, Origin, Output, Recent, Work};
 use crate::crypto::guarded::heap;
 use crate::crypto::{Direction, Secret, random};
 use crate::error::{Error, Result};

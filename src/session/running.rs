@@ -4,40 +4,13 @@
 //! A length query and a buffer that is too small leave an operation as it is. A missing password for its key lets it
 //! wait. Success and every other error end it.
 
+use super::Purpose;
 use crate::crypto::resumable::Resumable;
 use crate::error::{Error, Result};
 use crate::mechanism::{Key, Mechanism, Params, Transform, Verifier};
 use crate::token::{Handle, Token};
 use std::sync::Arc;
 use std::time::Instant;
-
-/// The kinds of operation. A session runs at most one of each at a time.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Purpose {
-    Encrypt,
-    Decrypt,
-    Digest,
-    Sign,
-    Verify,
-    SignRecover,
-    VerifyRecover,
-    MessageEncrypt,
-    MessageDecrypt,
-    MessageSign,
-    MessageVerify,
-    /// Verifies a signature that is given before the data (C_VerifySignatureInit).
-    VerifySignature,
-}
-
-impl Purpose {
-    /// Whether one operation serves many messages, each of which is a use of its own.
-    pub const fn is_over_messages(self) -> bool {
-        matches!(
-            self,
-            Purpose::MessageEncrypt | Purpose::MessageDecrypt | Purpose::MessageSign | Purpose::MessageVerify
-        )
-    }
-}
 
 /// Where a result goes: the caller's buffer, or nowhere for a length query. `length` is set on Ok and on
 /// `BufferTooSmall`, to the bytes written or needed.

@@ -11,10 +11,11 @@
 //! For each operation, the state contains its purpose, whether parts were processed, the mechanism and the key's
 //! handle. The parameter and what the mechanism saved follow, each after its length.
 
+use super::Purpose;
 use super::key_check::key_use;
 use super::library::Library;
 use super::parameter;
-use super::running::{NO_KEY, Operation, Operations, Origin, Output, Purpose};
+use super::running::{NO_KEY, Operation, Operations, Origin, Output};
 use super::state::Session;
 use crate::crypto::aes::GcmKey;
 use crate::crypto::{Secret, random};

@@ -1,6 +1,7 @@
 //! Drafts: a new file is written under a temporary name beside its place, and then put there whole. This module gives
 //! the names, and removes drafts that killed processes left.
 
+use super::folder_of;
 use crate::error::{Error, Result};
 use std::ffi::OsStr;
 use std::fs;
@@ -70,8 +71,4 @@ pub fn draft_of(path: &Path) -> PathBuf {
 /// Makes the names in a file's folder durable.
 pub fn sync_folder(path: &Path) -> std::io::Result<()> {
     fs::File::open(folder_of(path))?.sync_all()
-}
-
-pub fn folder_of(path: &Path) -> &Path {
-    path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }

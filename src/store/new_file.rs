@@ -1,7 +1,7 @@
 //! New files and folders of a token: they are for all who may open the token, whoever makes them.
 
 use super::connection::io;
-use super::draft::folder_of;
+use super::folder_of;
 use crate::error::Result;
 use rustix::fs::OFlags;
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};

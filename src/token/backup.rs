@@ -29,5 +29,5 @@ pub use header::{BackupFile, Header, SUFFIX, id_of};
 pub use maker::Maker;
 pub use recipients::{Recipient, RecoveryKey, SHORTEST_PASSPHRASE, Secrets, new_recovery_key};
 pub use restore::{Cluster, Merged, Restored, Terms, What};
-pub use returned::{KMS_STORE, Returned, ReturnedObject};
+pub use returned::{Returned, ReturnedObject};
 pub use schedule::{DEFAULT_KEEP_DAYS, KEEP_DAYS, Listed, Newest, Schedule};

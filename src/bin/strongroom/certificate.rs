@@ -5,7 +5,7 @@ mod algorithm;
 mod made;
 mod names;
 mod show;
-mod sign;
+pub mod sign;
 pub mod signer;
 pub mod validity;
 
@@ -97,7 +97,8 @@ struct Row {
     id: String,
 }
 
-fn bytes(session: &Session, certificate: Handle, kind: u64) -> Result<Vec<u8>, Failure> {
+/// An attribute's bytes. Empty if the object has none.
+pub fn bytes(session: &Session, certificate: Handle, kind: u64) -> Result<Vec<u8>, Failure> {
     match session.attributes(certificate, [kind])?.first() {
         Some(Ok(value)) => Ok(value.bytes().unwrap_or_default().to_vec()),
         _ => Ok(Vec::new()),

@@ -1,20 +1,21 @@
 //! What a command works with: the options, the configuration, the library, and the user who is logged in.
 
-use crate::closed;
+#[cfg_attr(windows, path = "windows/context.rs")]
+mod near;
+
+#[cfg(unix)]
+pub use near::{Person, unusable};
+
 use crate::identity::{self, Identity};
-use crate::login::terminal::{self, Held};
 use crate::output::Failure;
 use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::rc::Rc;
-use std::sync::Arc;
-use strongroom::config::{Config, Durability, RemoteSlot, SlotConfig};
+use strongroom::config::{Config, Durability, RemoteSlot};
 use strongroom::crypto::Secret;
 use strongroom::error::Error;
 use strongroom::service::command::{Session, Unreached, User};
-use strongroom::session::Library;
-use strongroom::store::real_path;
-use strongroom::token::{Access, Login, Role, Token};
+use strongroom::token::Role;
 use strongroom_client::tls::Distrust;
 
 /// Options of every command.
@@ -43,13 +44,11 @@ pub struct Context {
     pub options: Options,
     pub interactive: bool,
     config: Option<Config>,
-    library: Option<&'static Library>,
+    near: near::Near,
     /// The sessions that were opened, by the numbers of their slots. Each has a login of its own.
     sessions: Vec<(u64, Rc<Session>)>,
     /// The password that was given for this command. The interactive mode keeps none.
     pub password: Option<Secret>,
-    /// The login that this terminal has, once it was looked for.
-    terminal: Option<Option<Rc<Held>>>,
 }
 
 /// Someone who is logged in on a slot, wherever its token is.
@@ -61,55 +60,16 @@ pub struct LoggedIn {
     pub password: Option<Secret>,
 }
 
-/// Someone who is logged in at a token of this process, for commands that need its file.
-pub struct Person {
-    pub login: Arc<Login>,
-    pub session: u64,
-    /// As for [`LoggedIn`].
-    pub password: Option<Secret>,
-}
-
-impl Person {
-    /// The login as the token's own functions take it.
-    pub fn access(&self) -> Access<'_> {
-        Access { login: Some(&self.login), write: true, session: self.session }
-    }
-}
-
 impl Context {
     pub fn new(options: Options) -> Context {
         Context {
             options,
             interactive: false,
             config: None,
-            library: None,
+            near: near::Near::default(),
             sessions: Vec::new(),
             password: None,
-            terminal: None,
         }
-    }
-
-    /// What tells the slot's token from others on this machine.
-    pub fn token_name(&mut self) -> Result<String, Failure> {
-        if let Some(remote) = self.remote_slot()? {
-            return Ok(format!("{}:{}", remote.place(), remote.theirs));
-        }
-        let path = self.slot()?.path;
-        Ok(real_path(&path).unwrap_or(path).display().to_string())
-    }
-
-    /// The login that `strongroom login` took for this terminal. The interactive mode has its own.
-    pub fn terminal(&mut self) -> Option<Rc<Held>> {
-        if self.terminal.is_none() {
-            let token = self.token_name().ok().filter(|_| !self.interactive);
-            self.terminal = Some(token.and_then(|token| terminal::held(&token)).map(Rc::new));
-        }
-        self.terminal.clone().flatten()
-    }
-
-    /// From now on, only the options, the environment and the person say who acts.
-    pub fn ignore_terminal(&mut self) {
-        self.terminal = Some(None);
     }
 
     pub fn config(&mut self) -> Result<&Config, Failure> {
@@ -146,92 +106,18 @@ impl Context {
         Ok(self.config()?.remote.iter().find(|slot| slot.id == id).cloned())
     }
 
-    /// The slot's configuration. Fails if its token is at a service: then only a [`Session`] reaches it.
-    pub fn slot(&mut self) -> Result<SlotConfig, Failure> {
-        let id = self.slot_id();
-        if let Some(remote) = self.remote_slot()? {
-            let place = remote.place();
-            return Err(Failure::new(format!("The token of slot {id} is at the service {place}.")).next(
-                "run this command as the service's account with the service's configuration. Programs use the slot here, \
-                 and so do `strongroom key`, `certificate`, `crypto` and `status`.",
-            ));
-        }
-        let config = self.config()?;
-        let found = config.slots.iter().find(|slot| slot.id == id).cloned();
-        found.ok_or_else(|| {
-            Failure::new(format!("There is no slot {id} in the configuration."))
-                .next("`strongroom slot list` shows them.")
-        })
-    }
-
-    /// The initialised library. It ignores the slot's `defaults`, which are for programs: what a command makes is
-    /// the same in every slot.
-    pub fn library(&mut self) -> Result<&'static Library, Failure> {
-        if self.library.is_none() {
-            let mut config = self.config()?.clone();
-            config.slots.iter_mut().for_each(|slot| slot.defaults = None);
-            Library::initialize_with(config)?;
-            self.library = Some(Library::current()?);
-        }
-        self.library.ok_or_else(|| Error::GeneralError.into())
-    }
-
     /// Finalizes the library, which first writes the repeated logins that it only counted so far into the audit log.
     pub fn close(&mut self) {
         self.sessions.clear();
         self.password = None;
-        if self.library.take().is_some() {
-            let _ = Library::finalize();
-        }
-    }
-
-    /// The slot's token, initialised or not.
-    pub fn token(&mut self) -> Result<&'static Token, Failure> {
-        let id = self.slot()?.id;
-        Ok(self.library()?.token(id)?)
-    }
-
-    /// The slot's token, which is initialised but may be damaged.
-    pub fn present_token(&mut self) -> Result<&'static Token, Failure> {
-        let token = self.token()?;
-        if token.is_made() {
-            return Ok(token);
-        }
-        Err(Failure::new(format!("There is no token yet at {}.", token.path().display()))
-            .next(
-            "`strongroom init` makes it with an officer and a user, `strongroom cluster activate` with an officer alone. If \
-             the token lies elsewhere, bring its folder back instead.",
-        ))
-    }
-
-    /// Fails if the slot has a token already, or one that cannot be read.
-    pub fn must_be_absent(&mut self) -> Result<(), Failure> {
-        let token = self.token()?;
-        let unusable = |_| {
-            Failure::new("There is a token already, and it cannot be used.")
-                .next("`strongroom doctor` says why.")
-        };
-        if token.info().map_err(unusable)?.serial.is_empty() {
-            return Ok(());
-        }
-        Err(Failure::new(format!("The token {} is active already.", token.path().display())).next(
-            "nothing. To throw it away with all its keys, use C_InitToken (pkcs11-tool --init-token) and the officer's PIN.",
-        ))
-    }
-
-    /// The slot's token, which is initialised and can be used.
-    pub fn ready_token(&mut self) -> Result<&'static Token, Failure> {
-        let token = self.present_token()?;
-        token.ready().map_err(|error| unusable(token, error))?;
-        Ok(token)
+        self.near.close();
     }
 
     /// A read-write session on the slot, wherever its token is.
     pub fn session(&mut self) -> Result<Rc<Session>, Failure> {
         let (id, remote) = (self.slot_id(), self.remote_slot()?);
-        if remote.is_none() {
-            self.ready_token()?;
-        }
+        // Made each time: it checks the token, and opens nothing yet.
+        let near = remote.is_none().then(|| self.near_session()).transpose()?;
         self.sessions.retain(|(_, session)| !session.is_over());
         if let Some((_, session)) = self.sessions.iter().find(|(slot, _)| *slot == id) {
             return Ok(Rc::clone(session));
@@ -242,7 +128,7 @@ impl Context {
                     .next("leave it out: the service's configuration says when a change is done."));
             }
             Some(remote) => Session::far(&remote).map_err(|why| unreached(&remote, &why))?,
-            None => Session::near(self.library()?, id),
+            None => near.ok_or(Error::GeneralError)?,
         };
         let session = Rc::new(session);
         self.sessions.push((id, Rc::clone(&session)));
@@ -285,42 +171,6 @@ impl Context {
     pub fn user_session(&mut self) -> Result<Rc<Session>, Failure> {
         Ok(self.log_in(Some(Role::User))?.session)
     }
-
-    /// Logs in at a token of this process.
-    fn person(&mut self, needed: Option<Role>, new_password: bool) -> Result<Person, Failure> {
-        let id = self.slot()?.id;
-        let LoggedIn { session, password, .. } = identity::log_in(self, needed, new_password)?;
-        let login = self.library()?.logged_in(id)?.ok_or(Error::UserNotLoggedIn)?;
-        Ok(Person { login, session: session.handle()?, password })
-    }
-
-    /// Logs in an officer. With `new_password`, --password-file and --password-fd hold the password that the
-    /// command gives to another user, not the officer's own.
-    pub fn officer(&mut self, new_password: bool) -> Result<Person, Failure> {
-        self.person(Some(Role::Officer), new_password)
-    }
-
-    /// Logs in a crypto user.
-    pub fn crypto_user(&mut self) -> Result<Person, Failure> {
-        self.person(Some(Role::User), false)
-    }
-
-    /// Logs in the user whom the options name, of either role.
-    pub fn anyone(&mut self) -> Result<Person, Failure> {
-        self.person(None, false)
-    }
-}
-
-/// The failure for a token that cannot be opened or read. The library's log has the reasons.
-pub fn unusable(token: &Token, error: Error) -> Failure {
-    if let Some((found, next)) = closed::refused(token.path()) {
-        return Failure::new(format!("{found}.")).next(next);
-    }
-    let next = match error {
-        Error::DeviceError => error.remedy(),
-        _ => "`strongroom doctor` looks at its file and its seal key.",
-    };
-    Failure::new(format!("The token {} cannot be used.", token.path().display())).next(next)
 }
 
 /// The failure for a service that gives no session.

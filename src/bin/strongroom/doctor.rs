@@ -1,11 +1,18 @@
 //! `strongroom doctor`: looks at the installation, its files and its clients, and says what is wrong and
-//! what to do. To add a check: a function that gives [`Finding`]s, and its name in `run`.
+//! what to do. To add a check: a function that gives [`Finding`]s, and its name in `findings`.
 
+#[cfg(unix)]
 mod certificates;
+#[cfg(unix)]
 mod clients;
+#[cfg(unix)]
 mod cluster;
+mod configuration;
+#[cfg(unix)]
 mod files;
+#[cfg(unix)]
 mod log;
+#[cfg(unix)]
 mod records;
 mod services;
 
@@ -21,6 +28,7 @@ use std::path::Path;
 pub struct Doctor {
     /// Do not read every record of the tokens' files, which takes as long as `verify`.
     #[arg(long)]
+    #[cfg(unix)]
     quick: bool,
 }
 
@@ -78,10 +86,11 @@ impl Finding {
     }
 }
 
-impl Run for Doctor {
-    fn run(&self, context: &mut Context) -> Outcome {
+impl Doctor {
+    #[cfg(unix)]
+    fn findings(&self, context: &mut Context) -> Result<Vec<Finding>, Failure> {
         let usable = context.config().is_ok();
-        let mut findings = vec![files::module(), files::configuration(context, usable)];
+        let mut findings = vec![files::module(), configuration::configuration(context, usable)];
         if usable {
             files::slots(context, self.quick, &mut findings)?;
             findings.extend(log::recent_errors(context)?);
@@ -89,6 +98,28 @@ impl Run for Doctor {
             findings.extend(services::walls(context.config()?));
         }
         findings.extend(clients::all());
+        Ok(findings)
+    }
+
+    #[cfg(windows)]
+    fn findings(&self, context: &mut Context) -> Result<Vec<Finding>, Failure> {
+        let usable = context.config().is_ok();
+        let mut findings = vec![configuration::configuration(context, usable)];
+        if usable {
+            findings.extend(context.config()?.remote.iter().flat_map(services::service));
+            if context.config()?.remote.is_empty() {
+                let (found, next) = context.not_enrolled().words();
+                findings.push(Finding::wrong("slots", found, next));
+            }
+        }
+        findings.extend(crate::windows::findings());
+        Ok(findings)
+    }
+}
+
+impl Run for Doctor {
+    fn run(&self, context: &mut Context) -> Outcome {
+        let findings = self.findings(context)?;
         let wrong: Vec<Finding> = findings.iter().filter(|f| f.state == State::Wrong).cloned().collect();
         let all = findings.len();
         let people = findings.iter().flat_map(lines).collect();

@@ -1,10 +1,10 @@
 //! A file that is replaced as a whole or not at all: whoever had it keeps the last good copy if the disk is full.
 
-use std::fs::{File, OpenOptions, Permissions};
+use crate::system::{self, real_path};
+use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
-use strongroom::store::{folder_of, real_path};
+use strongroom::store::folder_of;
 use tempfile::{Builder, NamedTempFile};
 
 pub enum Draft {
@@ -19,7 +19,7 @@ impl Draft {
     pub fn new(path: &Path) -> io::Result<Draft> {
         let path = real_path(path).unwrap_or_else(|_| path.to_owned());
         let before = std::fs::metadata(&path).ok();
-        let itself = || OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&path);
+        let itself = || system::private_file().create(true).truncate(true).open(&path);
         if before.as_ref().is_some_and(|before| !before.is_file()) {
             return itself().map(Draft::Itself);
         }
@@ -30,14 +30,10 @@ impl Draft {
         let Ok(draft) = Builder::new().prefix(".strongroom-").tempfile_in(folder_of(&path)) else {
             return itself().map(Draft::Itself);
         };
-        if let Some(before) = before {
-            let own = draft.as_file().metadata()?;
-            if (own.uid(), own.gid()) != (before.uid(), before.gid())
-                && fchown(draft.as_file(), Some(before.uid()), Some(before.gid())).is_err()
-            {
-                return itself().map(Draft::Itself);
-            }
-            draft.as_file().set_permissions(Permissions::from_mode(before.mode() & 0o777))?;
+        if let Some(before) = before
+            && !system::inherit(draft.as_file(), &before)?
+        {
+            return itself().map(Draft::Itself);
         }
         Ok(Draft::Beside(draft, path))
     }
@@ -47,7 +43,7 @@ impl Draft {
         match self {
             Draft::Beside(draft, path) => {
                 draft.as_file().sync_all()?;
-                draft.persist(path).map(drop).map_err(|error| error.error)
+                system::replace(draft, &path)
             }
             Draft::Itself(_) => Ok(()),
         }

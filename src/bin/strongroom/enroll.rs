@@ -3,12 +3,13 @@
 use crate::context::{Context, unreached};
 use crate::draft::Draft;
 use crate::output::{Answer, Failure, Outcome};
+use crate::system::{ADMINISTRATOR, usual_configuration};
 use crate::{Run, hosts};
 use serde_json::json;
 use std::fs::OpenOptions;
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use strongroom::config::{Config, RemoteSlot, base};
+use strongroom::config::{Config, RemoteSlot};
 use strongroom::error::Error;
 use strongroom::service::command::Unreached;
 use strongroom::store::folder_of;
@@ -57,7 +58,7 @@ struct Plan {
 
 impl Plan {
     fn new(context: &mut Context, invitation: &Invitation) -> Result<Plan, Failure> {
-        let file = context.options.config.clone().unwrap_or_else(usual_file);
+        let file = context.options.config.clone().unwrap_or_else(usual_configuration);
         let config = if file.exists() { Config::read(&file) } else { Config::usual() };
         let config = config.map_err(|_| {
             Failure::new("The configuration cannot be used.")
@@ -77,7 +78,8 @@ impl Plan {
             });
         }
         // A configuration without slots means one, which would be gone beside another.
-        let keeps_usual = config.has_usual_slot && config.slots.iter().any(|slot| slot.path.exists());
+        let keeps_usual =
+            cfg!(unix) && config.has_usual_slot && config.slots.iter().any(|slot| slot.path.exists());
         let local = config.slots.iter().filter(|_| keeps_usual || !config.has_usual_slot).map(|slot| slot.id);
         let used: Vec<u64> = local.chain(config.remote.iter().map(|slot| slot.id)).collect();
         let id = wanted.or_else(|| (0..).find(|id| !used.contains(id))).unwrap_or_default();
@@ -108,18 +110,10 @@ impl Plan {
     }
 }
 
-/// The configuration that this account's programs read. Only root changes the one for all.
-fn usual_file() -> PathBuf {
-    let for_all = PathBuf::from("/etc/strongroom/config.toml");
-    let own = base("XDG_CONFIG_HOME", ".config").map(|folder| folder.join("strongroom/config.toml"));
-    let own = own.filter(|_| !rustix::process::geteuid().is_root());
-    Config::place().or(own).unwrap_or(for_all)
-}
-
 fn unwritten(path: &Path) -> impl Fn(std::io::Error) -> Failure {
     move |error| {
         Failure::new(format!("{} cannot be written: {error}.", path.display()))
-            .next("run this as root, or name a configuration of your own with --config.")
+            .next(format!("run this as {ADMINISTRATOR}, or name a configuration of your own with --config."))
     }
 }
 

@@ -1,7 +1,8 @@
 //! The hosts of a slot, as this client finds them: which answer, how far away they are, and what is wrong.
 
 use crate::context::unreached;
-use crate::output::Failure;
+use crate::output::{Answer, Failure, Outcome};
+use serde::Serialize;
 use std::time::{Duration, Instant};
 use strongroom::config::{Address, RemoteSlot};
 use strongroom::service::command::{Hosts, Session};
@@ -54,4 +55,36 @@ impl Answering {
             .next("`strongroom cluster status` on that host says why.")
         })
     }
+}
+
+#[derive(Serialize)]
+struct Host {
+    host: String,
+    /// Its name in its cluster.
+    member: String,
+    state: &'static str,
+    /// How long a call takes that does nothing.
+    milliseconds: Option<f64>,
+}
+
+/// What `serve status` shows on a client. Fails if something is wrong with a host.
+pub fn status(slot: &RemoteSlot) -> Outcome {
+    let (mut rows, mut troubles) = (Vec::new(), Vec::new());
+    for (address, answer) in ask(slot) {
+        let (member, state, milliseconds, trouble) = match answer {
+            Ok(host) => {
+                let state = if host.hosts.is_cut_off { "cut off" } else { "answers" };
+                (host.hosts.name.clone(), state, Some(host.milliseconds()), host.trouble())
+            }
+            Err(why) => (String::new(), "no answer", None, Some(why)),
+        };
+        rows.push(Host { host: address.to_string(), member, state, milliseconds });
+        troubles.extend(trouble.map(|why| format!("{address}: {}", why.in_a_line())));
+    }
+    let (count, all, answer) = (troubles.len(), rows.len(), Answer::rows("hosts", rows));
+    if troubles.is_empty() {
+        return Ok(answer);
+    }
+    let failure = Failure::new(format!("Something is wrong with {count} of {all} hosts."));
+    Err(troubles.into_iter().fold(failure, Failure::because).showing(answer))
 }

@@ -13,19 +13,18 @@
 //!
 //! A password that none of them has is that of `strongroom login`, or is asked for at the terminal. The user's name decides their role.
 
-use crate::context::{Context, LoggedIn, Person};
-use crate::login::terminal::{self, Held};
+#[cfg(unix)]
+use crate::context::Person;
+use crate::context::{Context, LoggedIn};
 use crate::output::{Failure, notice};
 use cryptoki_sys::CKF_WRITE_PROTECTED;
-use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use strongroom::config;
 use strongroom::crypto::Secret;
 use strongroom::error::Error;
 use strongroom::service::command::{Session, User};
-use strongroom::token::Role;
-use strongroom::token::records::host;
+use strongroom::token::{APPLIANCE_NAME, Role};
 
 #[derive(clap::Args, Clone, Default)]
 #[command(next_help_heading = "Who acts")]
@@ -40,13 +39,13 @@ pub struct Identity {
     #[arg(long, global = true, value_name = "FILE")]
     pub password_file: Option<PathBuf>,
     /// An open file descriptor with that user's password.
-    #[arg(long, global = true, value_name = "NUMBER", conflicts_with = "password_file")]
+    #[arg(long, global = true, value_name = "NUMBER", conflicts_with = "password_file", hide = cfg!(windows))]
     pub password_fd: Option<u32>,
     /// A file with the officer's password.
     #[arg(long, global = true, value_name = "FILE")]
     pub officer_password_file: Option<PathBuf>,
     /// An open file descriptor with the officer's password.
-    #[arg(long, global = true, value_name = "NUMBER", conflicts_with = "officer_password_file")]
+    #[arg(long, global = true, value_name = "NUMBER", conflicts_with = "officer_password_file", hide = cfg!(windows))]
     pub officer_password_fd: Option<u32>,
 }
 
@@ -70,6 +69,12 @@ impl From<RoleName> for Role {
     }
 }
 
+/// A login that this terminal has (`strongroom login`).
+pub struct Held {
+    pub name: String,
+    pub password: Secret,
+}
+
 /// A role in a sentence.
 pub fn noun(role: Role) -> &'static str {
     match role {
@@ -80,7 +85,9 @@ pub fn noun(role: Role) -> &'static str {
 }
 
 pub fn variable(name: &str) -> Option<Secret> {
-    std::env::var_os(name).filter(|value| !value.is_empty()).map(|value| Secret::from(value.into_vec()))
+    std::env::var_os(name)
+        .filter(|value| !value.is_empty())
+        .map(|value| Secret::from(value.into_encoded_bytes()))
 }
 
 /// The name, if there is one, and the password in `STRONGROOM_PIN`.
@@ -127,6 +134,9 @@ pub fn of_file(path: &Path) -> Result<Secret, Failure> {
 fn of_option(file: Option<&Path>, descriptor: Option<u32>) -> Option<Result<Secret, Failure>> {
     match (file, descriptor) {
         (Some(path), _) => Some(of_file(path)),
+        (None, Some(_)) if cfg!(windows) => {
+            Some(Err(Failure::usage("Windows has no file descriptors.").next("give the password in a file.")))
+        }
         (None, Some(number)) => Some(of_file(Path::new(&format!("/dev/fd/{number}")))),
         (None, None) => None,
     }
@@ -172,7 +182,7 @@ pub fn password_of_keys(
     let name = "STRONGROOM_KEY_PASSWORD";
     // An empty password is a password, too.
     match std::env::var_os(name) {
-        Some(value) => Ok((Secret::from(value.into_vec()), false)),
+        Some(value) => Ok((Secret::from(value.into_encoded_bytes()), false)),
         None => {
             let instead = format!("{name}, or give --key-password-file");
             Ok((ask(&format!("Password of {}", keys.display()), &instead)?, true))
@@ -250,6 +260,7 @@ impl Identity {
     }
 
     /// The present password of the user who is logged in.
+    #[cfg(unix)]
     pub fn present_password(&self, person: &Person) -> Result<Secret, Failure> {
         self.password_again(&person.password, person.login.role, &person.login.name)
     }
@@ -344,7 +355,7 @@ fn actor(
         Some(name) => name,
         None => default(needed.or(said).unwrap_or(Role::User))?,
     };
-    if name == host::NAME {
+    if name == APPLIANCE_NAME {
         return Err(Failure::new("appliance is this host itself (AU): nobody logs in as it.")
             .next("say who acts with --user NAME."));
     }
@@ -393,7 +404,7 @@ pub fn log_in(context: &mut Context, needed: Option<Role>, new_password: bool) -
     session.login(role, &*name, password.clone()).map_err(|error| match error {
         Error::PinIncorrect if is_held => {
             // Only one wrong attempt is counted, whatever comes after it.
-            let _ = context.token_name().map(|token| terminal::end(&token));
+            context.end_terminal_login();
             Failure::new(format!("{name} has another password since `strongroom login`. This terminal is logged out."))
                 .next("`strongroom login` with the new one.")
         }

@@ -12,6 +12,7 @@ mod list;
 mod method;
 pub mod names;
 mod refusal;
+#[cfg(unix)]
 mod replicate;
 mod result;
 mod rotate;
@@ -105,6 +106,7 @@ pub enum Command {
     /// All versions go with it, and the other half if it has the same label.
     ///
     /// Its owner does, or an officer, who names it by its id. The owner and those it is shared with must be there.
+    #[cfg(unix)]
     Replicate {
         /// The key's label or its id.
         key: String,
@@ -153,6 +155,7 @@ impl Run for Command {
             Command::Wrap(command) => command.run(context),
             Command::Unwrap(command) => command.run(context),
             Command::SetAttribute(command) => command.run(context),
+            #[cfg(unix)]
             Command::Replicate { key, to } => replicate::key(context, key, to),
             Command::GenerateFile { key, path, encoding: FileEncoding::Pem } => {
                 describe::export(context, key, path.as_deref())

@@ -4,11 +4,10 @@ pub mod terminal;
 
 use crate::Run;
 use crate::context::Context;
-use crate::identity::RoleName;
+use crate::identity::{Held, RoleName};
 use crate::output::{Answer, Failure, Outcome};
 use serde_json::json;
 use std::time::Duration;
-use terminal::Held;
 
 /// The longest time that a terminal may stay logged in: a working day.
 const LONGEST: Duration = Duration::from_secs(12 * 3600);

@@ -5,16 +5,30 @@
 //! below. A command answers a value (`output::Answer`), which is shown as a table or as JSON, or a
 //! sentence that says what to do next (`output::Failure`). It asks its `Context` for the token and for
 //! who is acting, and prints nothing by itself.
+//!
+//! On Windows the command is only a client of a token on other hosts. What needs a token's file has `#[cfg(unix)]`, and
+//! `windows/` has what is different there.
 
+// What only Linux's commands call is unused there.
+#![cfg_attr(windows, allow(dead_code))]
+
+#[cfg(unix)]
 mod agent;
 mod ask;
+#[cfg(unix)]
 mod audit;
+#[cfg(unix)]
 mod backup;
+#[cfg(unix)]
 mod bench;
 mod certificate;
+#[cfg(unix)]
 mod clone;
+#[cfg(unix)]
 mod closed;
+#[cfg(unix)]
 mod cluster;
+#[cfg(unix)]
 mod completion;
 mod context;
 mod crypto;
@@ -22,30 +36,50 @@ mod doctor;
 mod draft;
 mod enroll;
 mod explain;
+#[cfg(unix)]
 mod generate;
 mod hosts;
 mod identity;
+#[cfg(unix)]
 mod init;
+#[cfg(unix)]
 mod interactive;
 mod key;
+#[cfg(unix)]
 mod kms;
+#[cfg(unix)]
 mod library;
+#[cfg(unix)]
 mod login;
 mod meant;
 mod mechanism;
+#[cfg(unix)]
 mod members;
 mod output;
 mod parameters;
 mod pem;
 mod progress;
+#[cfg(unix)]
 mod replicate;
+#[cfg(unix)]
 mod reset;
+#[cfg(unix)]
 mod seal;
+#[cfg_attr(windows, path = "windows/serve.rs")]
 mod serve;
+#[cfg(unix)]
 mod service;
 mod slot;
+mod status;
+#[cfg_attr(windows, path = "windows/system.rs")]
+mod system;
+#[cfg(unix)]
 mod token;
+#[cfg(unix)]
 mod user;
+#[cfg(windows)]
+mod windows;
+#[cfg(unix)]
 mod wording;
 
 use clap::{CommandFactory, FromArgMatches, Parser};
@@ -57,6 +91,10 @@ use std::process::ExitCode;
 /// Manage a Strongroom token: its users, keys, certificates and backups.
 #[derive(Parser)]
 #[command(version, name = "strongroom", arg_required_else_help = true)]
+#[cfg_attr(
+    windows,
+    command(bin_name = "strongroom", about = "Use keys of a Strongroom token on other hosts.")
+)]
 pub struct Arguments {
     #[command(flatten)]
     options: Options,
@@ -70,15 +108,15 @@ pub trait Run {
 }
 
 macro_rules! commands {
-    ($($(#[$meta:meta])* $name:ident($group:ty),)*) => {
+    ($($(#[$meta:meta])* $name:ident($group:ty) $(if $system:ident)?,)*) => {
         // There is only one value of this type, so its size does not matter.
         #[allow(clippy::large_enum_variant)]
         #[derive(clap::Subcommand)]
-        pub enum Command { $($(#[$meta])* $name($group),)* }
+        pub enum Command { $($(#[cfg($system)])? $(#[$meta])* $name($group),)* }
 
         impl Run for Command {
             fn run(&self, context: &mut Context) -> Outcome {
-                match self { $(Command::$name(group) => group.run(context),)* }
+                match self { $($(#[cfg($system)])? Command::$name(group) => group.run(context),)* }
             }
         }
     };
@@ -86,26 +124,29 @@ macro_rules! commands {
 
 commands! {
     /// Make a token with an officer and a user, and say what to do first.
-    Init(init::Init),
+    Init(init::Init) if unix,
     /// Show what the token is and what state it is in.
-    Status(token::Status),
+    Status(status::Status),
     /// Check every record of the token's file.
-    Verify(token::Verify),
+    Verify(token::Verify) if unix,
     /// Keep one token on several hosts.
     #[command(subcommand)]
-    Cluster(cluster::Command),
+    Cluster(cluster::Command) if unix,
     /// Synchronise this host's token with the cluster's other members.
-    Agent(agent::Agent),
+    Agent(agent::Agent) if unix,
     /// Keep keys out of the programs that use them: answer programs over a socket, or on other machines.
-    Serve(serve::Serve),
+    Serve(serve::Serve) if unix,
+    /// Look at the hosts that have the token.
+    #[command(subcommand)]
+    Serve(serve::Command) if windows,
     /// Make this machine a client of a token on other hosts.
     Enroll(enroll::Enroll),
     /// Let AWS KMS use keys of the token.
     #[command(subcommand)]
-    Kms(kms::Command),
+    Kms(kms::Command) if unix,
     /// Users and officers, their passwords and locks.
     #[command(subcommand)]
-    User(user::Command),
+    User(user::Command) if unix,
     /// Make, import, share, rotate and delete keys.
     #[command(subcommand)]
     Key(key::Command),
@@ -114,48 +155,56 @@ commands! {
     Certificate(certificate::Command),
     /// Reset a user's password by several officers together (reset policy `quorum`).
     #[command(subcommand)]
-    Reset(reset::Command),
+    Reset(reset::Command) if unix,
     /// Manage what opens the token's file: key files, credentials, passphrases.
     #[command(subcommand)]
-    Seal(seal::Command),
+    Seal(seal::Command) if unix,
     /// Log in once for several commands, for a while in this terminal.
-    Login(login::LogIn),
+    Login(login::LogIn) if unix,
     /// End the login of this terminal, or of the interactive mode.
-    Logout(login::LogOut),
+    Logout(login::LogOut) if unix,
     /// Sign, verify, encrypt, decrypt and hash.
     #[command(subcommand)]
     Crypto(crypto::Command),
     /// Read, export and verify the audit log.
     #[command(subcommand)]
-    Audit(audit::Command),
+    Audit(audit::Command) if unix,
     /// Make encrypted backups of the token, and restore them.
     #[command(subcommand)]
-    Backup(backup::Command),
+    Backup(backup::Command) if unix,
     /// List, rename and share the configured tokens.
     #[command(subcommand)]
-    Slot(slot::Command),
+    Slot(slot::Command) if unix,
+    /// List the configured tokens.
+    #[command(subcommand)]
+    Slot(slot::Command) if windows,
     /// List the algorithms that the token has (PKCS#11 mechanisms).
     #[command(subcommand)]
     Mechanism(mechanism::Command),
     /// Check the installation, its files and its programs, and say what is wrong.
     Doctor(doctor::Doctor),
     /// Measure how much this token does in a second.
-    Bench(bench::Bench),
+    Bench(bench::Bench) if unix,
     /// Explain a PKCS#11 error, and what to do about it.
     Explain(explain::Explain),
     /// Open a prompt with history and completion; a login lasts until logout.
-    Interactive(interactive::Interactive),
+    Interactive(interactive::Interactive) if unix,
     /// Print the completions for a shell.
-    Completions(generate::Completions),
+    Completions(generate::Completions) if unix,
     /// Print the manual page, or write all of them into a folder.
-    Man(generate::Man),
+    Man(generate::Man) if unix,
     /// Put the PKCS#11 library where programs find it, after `cargo install`.
-    InstallLibrary(library::InstallLibrary),
+    InstallLibrary(library::InstallLibrary) if unix,
+    /// Let Windows' programs use keys of the token: the provider, certificates, the password.
+    #[command(subcommand)]
+    Windows(windows::Command) if windows,
 }
 
 fn main() -> ExitCode {
+    #[cfg(unix)]
     strongroom_sync::register();
     output::collect_reasons();
+    #[cfg(unix)]
     completion::answer();
     // Clap's errors are shown as JSON, too, and then there are no parsed options to ask.
     let json = std::env::args_os().any(|word| word == "--json");

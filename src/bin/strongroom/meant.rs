@@ -1,5 +1,7 @@
 //! What people type first, from other tools or by guess, and the command that does it.
 
+use crate::Arguments;
+use clap::CommandFactory;
 use clap::error::{ContextKind, ContextValue, Error, ErrorKind};
 
 /// Words that are no command where they stand. A group before the word narrows it down.
@@ -98,6 +100,15 @@ pub fn explain(error: &mut Error, line: &[String]) {
         }
         _ => return,
     };
+    // Windows lacks some commands.
+    let description = Arguments::command();
+    if !command
+        .split(' ')
+        .take(1)
+        .all(|word| word.starts_with('-') || description.find_subcommand(word).is_some())
+    {
+        return;
+    }
     let at = line.iter().position(|word| *word == typed).unwrap_or(line.len());
     let before = line[..at].iter().map(String::as_str).filter(|word| Some(*word) != group);
     let after = line.iter().skip(at + 1).map(String::as_str);
@@ -111,8 +122,7 @@ pub fn explain(error: &mut Error, line: &[String]) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Arguments;
-    use clap::{CommandFactory, Parser};
+    use clap::Parser;
 
     fn explained(line: &str) -> String {
         let line: Vec<_> = line.split(' ').map(str::to_owned).collect();

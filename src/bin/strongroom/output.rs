@@ -2,12 +2,14 @@
 //! `{"error_code":0,"data":…}`, or `{"error_code":1,"data":"a sentence"}`. The exit code is 0 for success, 1 for a
 //! failure, and 2 for a wrong command line.
 
+pub use crate::system::quoted;
+
 use crate::meant;
+use crate::system::goes_to_journal;
 use serde::Serialize;
 use serde_json::{Value, json};
 use std::fmt::Display;
 use std::io::{ErrorKind, Write};
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Mutex;
@@ -186,12 +188,6 @@ pub fn name_token(config: Option<&Path>, slot: Option<u64>) {
     let config = config.map(|path| format!(" --config {}", quoted(path)));
     let slot = slot.map(|slot| format!(" --slot {slot}"));
     *locked(&SAME_TOKEN) = [config, slot].into_iter().flatten().collect();
-}
-
-/// A path as a shell takes it.
-pub fn quoted(path: &Path) -> String {
-    let name = path.display().to_string();
-    shlex::try_quote(&name).map(|name| name.into_owned()).unwrap_or(name)
 }
 
 /// A text whose commands are for the same token: those in backticks, and those on lines of their own.
@@ -430,13 +426,6 @@ pub fn say(line: &str) {
             tell(format_args!("{now} {line}\n"));
         }
     }
-}
-
-/// Whether standard error goes to systemd's journal. systemd names the device and inode of the stream that it
-/// reads; standard error may have been redirected since.
-fn goes_to_journal() -> bool {
-    let stream = std::env::var("JOURNAL_STREAM").unwrap_or_default();
-    std::fs::metadata("/proc/self/fd/2").is_ok_and(|file| stream == format!("{}:{}", file.dev(), file.ino()))
 }
 
 /// A remark for people on standard error, beside an answer that is complete without it.

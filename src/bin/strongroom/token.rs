@@ -1,4 +1,4 @@
-//! `strongroom status` and `strongroom verify`: what the token is, and whether its records are intact.
+//! A token whose file is on this machine: what `strongroom status` says of it, and `strongroom verify`.
 
 use crate::Run;
 use crate::context::{Context, unusable};
@@ -7,11 +7,8 @@ use crate::progress::Progress;
 use crate::{backup, wording};
 use serde::Serialize;
 use serde_json::json;
-use strongroom::config::{Defaults, RemoteSlot};
+use strongroom::config::Defaults;
 use strongroom::token::Role;
-
-#[derive(clap::Args)]
-pub struct Status {}
 
 #[derive(clap::Args)]
 pub struct Verify {}
@@ -41,19 +38,6 @@ struct Description {
     defaults: Option<&'static str>,
     password_bytes: String,
     backups: String,
-}
-
-/// A token at a service, as every program sees it.
-#[derive(Serialize)]
-struct AtService {
-    slot: u64,
-    service: String,
-    initialized: bool,
-    label: String,
-    serial: String,
-    version: &'static str,
-    writable: bool,
-    password_bytes: String,
 }
 
 /// Describes the token, for `status` and `cluster info`.
@@ -96,37 +80,6 @@ pub fn described(context: &mut Context) -> Outcome {
         return Ok(Answer::done(sentence, description));
     }
     Ok(Answer::record(description))
-}
-
-fn at_service(context: &mut Context, slot: &RemoteSlot) -> Outcome {
-    let info = context.session()?.info()?;
-    let (id, service) = (slot.id, slot.place());
-    let description = AtService {
-        slot: id,
-        service: service.clone(),
-        initialized: !info.serial.is_empty(),
-        label: info.label,
-        serial: info.serial,
-        version: env!("CARGO_PKG_VERSION"),
-        writable: info.flags & cryptoki_sys::CKF_WRITE_PROTECTED == 0,
-        password_bytes: format!("{} to {}", info.min_pin_length, info.max_pin_length),
-    };
-    let place = format!("The token of slot {id} is at the service {service}.");
-    if !description.initialized {
-        let next = "There is none yet.\nNext: `strongroom init` makes it, as the service's account.";
-        return Ok(Answer::done(format!("{place} {next}"), description));
-    }
-    let fields = Answer::record(&description).for_people();
-    Ok(Answer::done(format!("{place}\n{}", String::from_utf8_lossy(&fields)), description))
-}
-
-impl Run for Status {
-    fn run(&self, context: &mut Context) -> Outcome {
-        match context.remote_slot()? {
-            Some(slot) => at_service(context, &slot),
-            None => described(context),
-        }
-    }
 }
 
 impl Run for Verify {

@@ -1,24 +1,32 @@
 //! The calls. Each row has the name and the arguments of a request, the type of its answer, and what is done where the
 //! token is. An argument that is added later has to be an `Option`, because older commands do not send it.
 
-use super::near::Near;
 use super::types::{Hosts, Rules, User};
 use crate::config::RemoteSlot;
 use crate::crypto::Secret;
 use crate::crypto::guarded::heap;
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::mechanism::{Mechanism, Params};
 use crate::object::{AttributeType, Template};
-use crate::session::{KeyToWrap, Library, NewKey, Purpose};
+use crate::session::Purpose;
 use crate::store::Id;
 use crate::token::{Answers, Handle, Info, Page, Role, Rotated};
-use cryptoki_sys::{CKU_SO, CKU_USER};
-use strongroom_client::command::value::{Fault, Field, Fields, Read};
+use strongroom_client::command::value::Field;
 use strongroom_client::command::{Connection, Unreached};
+// What a token in this process needs. Windows has none.
+#[cfg(unix)]
+use {
+    super::near::Near,
+    crate::error::Error,
+    crate::session::{KeyToWrap, Library, NewKey},
+    cryptoki_sys::{CKU_SO, CKU_USER},
+    strongroom_client::command::value::{Fault, Fields, Read},
+};
 
 /// A read-write session on a slot, for the command.
 pub enum Session {
     /// The token is in this process.
+    #[cfg(unix)]
     Near(Near),
     /// It is at a service.
     Far(Connection),
@@ -26,6 +34,7 @@ pub enum Session {
 
 impl Session {
     /// A session on a token of this process.
+    #[cfg(unix)]
     pub fn near(library: &'static Library, slot: u64) -> Session {
         Session::Near(Near::new(library, slot, usize::MAX))
     }
@@ -36,6 +45,7 @@ impl Session {
     }
 
     /// The session's handle, for what only a token of this process does.
+    #[cfg(unix)]
     pub fn handle(&self) -> Result<u64> {
         match self {
             Session::Near(near) => near.session(),
@@ -48,6 +58,7 @@ impl Session {
         /// So that a command needs little memory for a long file.
         const MOST: usize = 4 << 20;
         match self {
+            #[cfg(unix)]
             Session::Near(_) => MOST,
             // The result may be longer than the data, and has to fit into an answer.
             Session::Far(far) => MOST.min(far.most() / 2),
@@ -86,6 +97,7 @@ macro_rules! calls {
             pub fn $name(&self, $($argument: impl Into<$kind>),*) -> Result<$answer> {
                 $(let $argument: $kind = $argument.into();)*
                 match self {
+                    #[cfg(unix)]
                     Session::Near(near) => here::$name(near, $($argument),*),
                     Session::Far(far) => {
                         far.ask(stringify!($name), &[$((stringify!($argument), &$argument as &dyn Field)),*])
@@ -95,11 +107,13 @@ macro_rules! calls {
         }
 
         /// The calls where the token is.
+        #[cfg(unix)]
         mod here {
             use super::*;
             $(pub fn $name($here: &Near, $($argument: $kind),*) -> Result<$answer> { $work })*
         }
 
+        #[cfg(unix)]
         impl Near {
             /// Runs the call with this name for a client. Fails if the name or an argument is unknown or makes no sense.
             pub fn answer(&self, name: &str, arguments: &mut Fields<'_>) -> Read<Result<Box<dyn Field>>> {

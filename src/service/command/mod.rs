@@ -8,13 +8,16 @@
 //! A service runs each request as a call of the client's own application, like those of any program. The token decides
 //! what that may do. Files, passwords and prompts are the command's: no request names a file of the service's host.
 
+#[cfg(unix)]
 mod answer;
 mod calls;
+#[cfg(unix)]
 mod near;
 #[cfg(test)]
 mod tests;
 mod types;
 
+#[cfg(unix)]
 pub use answer::serve;
 pub use calls::Session;
 pub use strongroom_client::command::{FIRST, Unreached};

@@ -1,6 +1,6 @@
 //! A session on a token of this process: for the command where the token's file is, and for a client at a service.
 
-use super::types::{Rules, User};
+use super::types::{Hosts, Rules, User};
 use crate::crypto::Secret;
 use crate::crypto::guarded::heap;
 use crate::error::{Error, Result};
@@ -8,6 +8,7 @@ use crate::mechanism::{Mechanism, Params};
 use crate::object::Template;
 use crate::session::{Library, Output, Purpose};
 use crate::store::make_file;
+use crate::token::cluster::majority::{Way, way};
 use crate::token::{Access, Handle, Login, Role, Token};
 use cryptoki_sys::CKU_CONTEXT_SPECIFIC;
 use std::cell::OnceCell;
@@ -147,6 +148,19 @@ impl Near {
         };
         library.start(session, purpose, mechanism, &mut params, key)?;
         Ok(iv.map(Vec::from))
+    }
+}
+
+impl Hosts {
+    pub fn of(token: &Token) -> Result<Hosts> {
+        let own = token.appliance()?.ok_or(Error::TokenNotRecognized)?;
+        let (this, others): (Vec<_>, _) =
+            token.members()?.into_iter().partition(|member| member.id == own.id);
+        Ok(Hosts {
+            name: this.into_iter().map(|member| member.name).collect(),
+            is_cut_off: matches!(way(token.path()), Way::Shut(_)),
+            keys: [own.public].into_iter().chain(others.iter().map(|member| member.signs)).collect(),
+        })
     }
 }
 

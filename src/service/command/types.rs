@@ -1,14 +1,12 @@
 //! What requests and answers are made of, besides plain values.
 
 use crate::crypto::{Hash, Secret};
-use crate::error::{Error, Result};
 use crate::mechanism::params::Iv;
 use crate::mechanism::{Mechanism, Params, all};
 use crate::object::Value;
 use crate::session::Purpose;
 use crate::store::Id;
-use crate::token::cluster::majority::{Way, way};
-use crate::token::{Info, Page, Role, Rotated, Token};
+use crate::token::{Info, Page, Role, Rotated};
 use strongroom_client::command::value::{Fault, Field, Fields, Read, Reader, Writer};
 
 /// A user as the command knows them before a login.
@@ -35,19 +33,6 @@ pub struct Hosts {
     pub is_cut_off: bool,
     /// The public keys of all, this one included.
     pub keys: Vec<[u8; 32]>,
-}
-
-impl Hosts {
-    pub fn of(token: &Token) -> Result<Hosts> {
-        let own = token.appliance()?.ok_or(Error::TokenNotRecognized)?;
-        let (this, others): (Vec<_>, _) =
-            token.members()?.into_iter().partition(|member| member.id == own.id);
-        Ok(Hosts {
-            name: this.into_iter().map(|member| member.name).collect(),
-            is_cut_off: matches!(way(token.path()), Way::Shut(_)),
-            keys: [own.public].into_iter().chain(others.iter().map(|member| member.signs)).collect(),
-        })
-    }
 }
 
 /// Types that are sent as their fields.

@@ -6,13 +6,11 @@ use crate::error::Result;
 use crate::object::Object;
 use crate::object::restrictions::Restrictions;
 use crate::store::{BodyKey, Change, Id, Kind, ReadRecords};
+use crate::token::KMS_STORE;
 use crate::token::records::object::whose;
 use crate::token::records::user::ReadUsers;
 use cryptoki_sys::*;
 use serde::Serialize;
-
-/// The application (CKA_APPLICATION) of the objects in which `strongroom kms` keeps the settings of its key stores.
-pub const KMS_STORE: &str = "AWS KMS key store";
 
 /// An object that came back, as far as officers see it: nothing of what is private in it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]

@@ -14,13 +14,13 @@ use crate::crypto::pkcs8::PublicKey;
 use crate::crypto::{Hash, pkcs8};
 use crate::error::{Error, Result};
 use crate::object::{AttributeType, Object, Value, restrictions, version};
-use crate::token::objects::rotation::{Begins, Rotated, day, follow, replace, rewrite, sharers};
+use crate::token::objects::rotation::{Begins, day, follow, replace, rewrite, sharers};
 use crate::token::objects::sharing::HolderChange;
 use crate::token::objects::versions::certificates_of;
 use crate::token::policy::{Operation, attacks};
 use crate::token::records::object::Opened;
 use crate::token::transaction::Durable;
-use crate::token::{Access, Handle, TRIES, Token};
+use crate::token::{Access, Handle, Rotated, TRIES, Token};
 use cryptoki_sys::*;
 
 /// The attribute by which the private half of a certificate's key is found.

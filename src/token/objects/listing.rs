@@ -8,7 +8,7 @@ use crate::token::objects::sharing::{self, People};
 use crate::token::objects::{searchable, trusted};
 use crate::token::records::login::open_data_key;
 use crate::token::records::object::Opened;
-use crate::token::{Access, Login, TRIES, Token, policy};
+use crate::token::{Access, Answers, Login, Page, TRIES, Token, policy};
 use cryptoki_sys::CKA_TRUSTED;
 use std::cell::RefCell;
 use std::collections::{HashMap, HashSet};
@@ -16,20 +16,6 @@ use std::sync::Arc;
 
 /// Fewer records than this are opened one by one, from memory if they are there.
 const MANY: usize = 32;
-
-/// The attributes of one object, in the order in which they were asked for.
-pub type Answers = Vec<Result<Value>>;
-
-/// A part of a long list.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub struct Page {
-    pub rows: Vec<Answers>,
-    /// How many objects were looked at, of which the last one has this id.
-    pub looked: usize,
-    pub last: Id,
-    /// How many more there may be.
-    pub more: usize,
-}
 
 impl Token {
     /// Attributes of the objects in the file that match and that the caller may see, in no order: of at most `most`

@@ -26,19 +26,10 @@ use crate::token::policy::{Operation, attacks};
 use crate::token::records::object::Opened;
 use crate::token::records::user::ReadUsers;
 use crate::token::transaction::Durable;
-use crate::token::{Access, Handle, Login, TRIES, Token, policy};
+use crate::token::{Access, Handle, Login, Rotated, TRIES, Token, policy};
 use cryptoki_sys::*;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
-
-/// A new version of a key.
-pub struct Rotated {
-    /// The private or secret key.
-    pub key: Handle,
-    /// Its public half.
-    pub public: Option<Handle>,
-    pub version: u64,
-}
 
 /// Where a new version begins.
 #[derive(Clone, Copy, PartialEq, Eq)]

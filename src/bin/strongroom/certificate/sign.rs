@@ -17,7 +17,7 @@ use der::oid::db::rfc5280::{
 use der::oid::{AssociatedOid, db::rfc5912::RSA_ENCRYPTION};
 use der::{Decode, Encode};
 use serde_json::json;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use strongroom::crypto::pkcs8::{self, PublicKey};
 use strongroom::object::Value;
@@ -131,6 +131,16 @@ fn is_ca_of(signer: &Signer, certificate: &Certificate) -> bool {
     *content.subject_public_key_info() == signer.info && is_ca && signs
 }
 
+/// The DER of the certificate in a file, or without a file that of all certificates in the token.
+pub fn candidates(session: &Session, file: Option<&Path>) -> Result<Vec<Vec<u8>>, Failure> {
+    if let Some(path) = file {
+        return Ok(vec![pem::der_of(path, "CERTIFICATE")?]);
+    }
+    let all = vec![(CKA_CLASS, Value::Ulong(CKO_CERTIFICATE))];
+    let values = session.list(all, [CKA_VALUE], usize::MAX)?.0.into_iter().flatten().flatten();
+    Ok(values.filter_map(|value| value.bytes().map(<[u8]>::to_vec)).collect())
+}
+
 /// When a certificate ends.
 fn end(certificate: &Certificate) -> Duration {
     certificate.tbs_certificate().validity().not_after.to_unix_duration()
@@ -139,15 +149,7 @@ fn end(certificate: &Certificate) -> Duration {
 impl Sign {
     /// The CA's own certificate: the one that --ca-certificate names, or that of the token which ends last.
     fn issuer(&self, signer: &Signer) -> Result<Certificate, Failure> {
-        let found = match &self.ca_certificate {
-            Some(path) => vec![pem::der_of(path, "CERTIFICATE")?],
-            None => {
-                let all = vec![(CKA_CLASS, Value::Ulong(CKO_CERTIFICATE))];
-                let rows = signer.session.list(all, [CKA_VALUE], usize::MAX)?.0;
-                let values = rows.into_iter().flatten().flatten();
-                values.filter_map(|value| value.bytes().map(<[u8]>::to_vec)).collect()
-            }
-        };
+        let found = candidates(&signer.session, self.ca_certificate.as_deref())?;
         let certificates = found.iter().filter_map(|der| Certificate::from_der(der).ok());
         certificates.filter(|one| is_ca_of(signer, one)).max_by_key(end).ok_or_else(|| match self.ca_certificate {
             Some(_) => Failure::new(format!("This is no CA's certificate of the key {}.", self.key))

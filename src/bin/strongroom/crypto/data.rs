@@ -1,12 +1,11 @@
 //! What an operation reads: a text, a file or standard input, in parts, so that a file may be longer than the memory.
 
 use crate::output::{Failure, tell};
+use crate::system::{self, END_OF_INPUT, FileExt, TEMPORARY_FOLDER};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use std::fs::File;
 use std::io::{self, IsTerminal, Read, Seek, SeekFrom};
-use std::os::fd::AsFd;
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 #[derive(clap::Args)]
@@ -63,9 +62,9 @@ impl Data {
             (None, Some(path)) => (path.display().to_string(), File::open(path)),
             (None, None) => {
                 if io::stdin().is_terminal() {
-                    tell("Type the data, and end it with Ctrl-D on a line of its own.\n");
+                    tell(format!("Type the data, and end it with {END_OF_INPUT} on a line of its own.\n"));
                 }
-                ("Standard input".into(), io::stdin().as_fd().try_clone_to_owned().map(File::from))
+                ("Standard input".into(), system::standard_input())
             }
         };
         let from = file.and_then(open).map_err(|error| unreadable(&name, &error))?;
@@ -74,8 +73,8 @@ impl Data {
 }
 
 fn open(mut file: File) -> io::Result<From> {
-    if file.metadata()?.is_file() {
-        let (start, end) = (file.stream_position()?, file.metadata()?.len());
+    if let Some(end) = system::length(&file)? {
+        let start = file.stream_position()?;
         // Files of the kernel have no length before they are read.
         if end > start {
             return Ok(From::File(file, start, end));
@@ -154,7 +153,7 @@ impl Source {
         let folder = std::env::temp_dir();
         let failed = |error: io::Error| {
             Failure::new(format!("{}: {error}.", folder.display()))
-                .next("give the data as a file (--data-path), or set TMPDIR to a folder with room for it.")
+                .next(format!("give the data as a file (--data-path), or set {TEMPORARY_FOLDER} to a folder with room for it."))
         };
         let copy = tempfile::tempfile_in(&folder).map_err(failed)?;
         let mut length = 0;

@@ -9,7 +9,7 @@ use std::io::ErrorKind;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
-use strongroom::config::{Config, PassphraseSource, SealConfig, SlotConfig};
+use strongroom::config::{PassphraseSource, SealConfig, SlotConfig};
 use strongroom::error::Error;
 use strongroom::store::{forbidden_bits, free_space, real_path};
 use strongroom::token::policy::defaults::left_out;
@@ -47,32 +47,6 @@ pub fn module() -> Finding {
             format!("no {MODULE} beside this command or in the usual folders"),
             "Install it, or name it in the variable STRONGROOM.",
         ),
-    }
-}
-
-pub fn configuration(context: &Context, usable: bool) -> Finding {
-    let path = context.options.config.clone().or_else(Config::place);
-    let found = match &path {
-        Some(path) => path.display().to_string(),
-        None => "no file: built-in defaults".into(),
-    };
-    if !usable {
-        return Finding::wrong(
-            "configuration",
-            format!("{found} cannot be used"),
-            "Mend what the reason below says.",
-        );
-    }
-    match path.as_deref().map(std::fs::metadata) {
-        Some(Ok(file)) if file.mode() & 0o022 != 0 => Finding::wrong(
-            "configuration",
-            format!("{found} can be written by others"),
-            "chmod go-w: whoever writes it decides which token programs see.",
-        ),
-        Some(Ok(file)) if file.len() == 0 => {
-            Finding::ok("configuration", format!("{found}: empty, so built-in defaults"))
-        }
-        _ => Finding::ok("configuration", found),
     }
 }
 

@@ -4,8 +4,7 @@ use super::Finding;
 use crate::context::unreached;
 use crate::hosts;
 use crate::output::Failure;
-use crate::serve::walls::{self, Breach};
-use strongroom::config::{Config, RemoteSlot};
+use strongroom::config::RemoteSlot;
 use strongroom::service::command::{Session, Unreached};
 
 pub fn service(slot: &RemoteSlot) -> Vec<Finding> {
@@ -40,7 +39,9 @@ fn at_socket(slot: &RemoteSlot) -> Finding {
 }
 
 /// Programs that may connect to this host's service, and could also reach its tokens' files.
-pub fn walls(config: &Config) -> Vec<Finding> {
+#[cfg(unix)]
+pub fn walls(config: &strongroom::config::Config) -> Vec<Finding> {
+    use crate::serve::walls::{self, Breach};
     let breaches = walls::breaches(config).into_iter();
     let found = |breach: &Breach| format!("programs that may connect can write to {}, too", breach.path);
     breaches.map(|breach| Finding::wrong("service", found(&breach), format!("{}.", breach.mend()))).collect()

@@ -18,7 +18,6 @@ use strongroom::object::{Shape, Value};
 use strongroom::service::command::Session;
 use strongroom::store::Id;
 use strongroom::token::Role;
-use strongroom::token::backup::id_of;
 
 /// An attribute and its wanted value.
 pub type Assignment = (AttributeType, Value);
@@ -155,7 +154,7 @@ impl Run for SetAttribute {
         let officers = wanted.0 == CKA_TRUSTED;
         let LoggedIn { session, user, .. } = context.log_in(officers.then_some(Role::Officer))?;
         if let (Role::Officer, Some(id), (CKA_TRUSTED, Value::Bool(trusted))) =
-            (user.role, id_of(&self.key), &wanted)
+            (user.role, Id::named(self.key.as_bytes()), &wanted)
             && called(&session, &self.key, &[CKO_PUBLIC_KEY, CKO_SECRET_KEY])?.is_empty()
         {
             return self.trust_unseen(&session, id, *trusted);

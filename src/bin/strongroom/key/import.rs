@@ -6,6 +6,7 @@ mod ber;
 mod encryption;
 mod jwk;
 mod other_forms;
+#[cfg(unix)]
 mod pkcs11;
 mod pkcs12;
 pub mod place;
@@ -81,6 +82,7 @@ pub enum Command {
     },
     /// Keys and certificates of another token, such as SoftHSM2's, by its PKCS#11 library.
     #[command(override_usage = "strongroom key import pkcs11 <MODULE> [OPTIONS]")]
+    #[cfg(unix)]
     Pkcs11(pkcs11::Pkcs11),
     /// Secret keys, a file for each.
     #[command(
@@ -330,6 +332,7 @@ impl Run for Command {
                 let mut passwords = password.reader();
                 files(context, paths, &["p12", "pfx"], placing, |path| read::container(path, &mut passwords))
             }
+            #[cfg(unix)]
             Command::Pkcs11(other) => other.run(context),
             Command::Secret { files: paths, key_type, encoding, placing } => {
                 let number = match key_type {

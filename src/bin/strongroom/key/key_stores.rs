@@ -12,7 +12,7 @@ use strongroom::service::command::Session;
 use strongroom::token::Handle;
 
 /// CKA_APPLICATION of a store.
-pub const STORE: &str = strongroom::token::backup::KMS_STORE;
+pub const STORE: &str = strongroom::token::KMS_STORE;
 /// CKA_APPLICATION of an entry in a store's list of keys.
 pub const KEY: &str = "AWS KMS key";
 

@@ -4,6 +4,7 @@
 //! terminal session. It ends after its time, when the session's first process ends, and at `strongroom logout`. Nothing is
 //! written into a file: the process listens at an abstract socket, which goes with it.
 
+use crate::identity::Held;
 use crate::output::Failure;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::sockopt::socket_peercred;
@@ -66,12 +67,6 @@ impl Session {
         let token = hex(&Hash::Sha256.digest(token.as_bytes())[..16]);
         SocketAddr::from_abstract_name(format!("strongroom-login-{account}-{leader}-{started}-{token}"))
     }
-}
-
-/// A login that this terminal has.
-pub struct Held {
-    pub name: String,
-    pub password: Secret,
 }
 
 /// The process that holds the login for a token, if there is one.

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::Shutdown;
 use std::path::{Path, PathBuf};
-use strongroom::config::{Address, RemoteSlot};
+use strongroom::config::Address;
 use strongroom_client::alive::{self, STATUS};
 use strongroom_client::protocol::LOG_OUT;
 
@@ -85,44 +85,12 @@ impl Status {
     pub fn run(&self, context: &mut Context) -> Outcome {
         if let Some(slot) = context.remote_slot()?.filter(|slot| slot.is_at_hosts() && self.socket.is_none())
         {
-            return of_hosts(&slot);
+            return hosts::status(&slot);
         }
         let socket = place(&self.socket, context)?;
         let clients = clients(&socket).map_err(|error| unanswered(&socket, error))?;
         Ok(Answer::rows("clients", clients))
     }
-}
-
-#[derive(Serialize)]
-struct Host {
-    host: String,
-    /// Its name in its cluster.
-    member: String,
-    state: &'static str,
-    /// How long a call takes that does nothing.
-    milliseconds: Option<f64>,
-}
-
-/// Fails if something is wrong with a host.
-fn of_hosts(slot: &RemoteSlot) -> Outcome {
-    let (mut rows, mut troubles) = (Vec::new(), Vec::new());
-    for (address, answer) in hosts::ask(slot) {
-        let (member, state, milliseconds, trouble) = match answer {
-            Ok(host) => {
-                let state = if host.hosts.is_cut_off { "cut off" } else { "answers" };
-                (host.hosts.name.clone(), state, Some(host.milliseconds()), host.trouble())
-            }
-            Err(why) => (String::new(), "no answer", None, Some(why)),
-        };
-        rows.push(Host { host: address.to_string(), member, state, milliseconds });
-        troubles.extend(trouble.map(|why| format!("{address}: {}", why.in_a_line())));
-    }
-    let (count, all, answer) = (troubles.len(), rows.len(), Answer::rows("hosts", rows));
-    if troubles.is_empty() {
-        return Ok(answer);
-    }
-    let failure = Failure::new(format!("Something is wrong with {count} of {all} hosts."));
-    Err(troubles.into_iter().fold(failure, Failure::because).showing(answer))
 }
 
 /// The clients of the service with this socket. None are shown to accounts that may not ask.

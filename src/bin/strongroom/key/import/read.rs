@@ -71,7 +71,7 @@ pub struct KeyPassword {
     #[arg(long, value_name = "FILE")]
     key_password_file: Option<PathBuf>,
     /// An open file descriptor with the password of the file of keys.
-    #[arg(long, value_name = "NUMBER", conflicts_with = "key_password_file")]
+    #[arg(long, value_name = "NUMBER", conflicts_with = "key_password_file", hide = cfg!(windows))]
     key_password_fd: Option<u32>,
 }
 
