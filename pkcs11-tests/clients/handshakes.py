@@ -6,10 +6,12 @@ Usage: handshakes.py PORT CA.pem [--version 1.2|1.3] [--count N | --until FILE] 
 
 Every connection is new and resumes nothing, so that each one is a signature by the server's key. It ends
 after N connections, or when FILE appears. It prints `handshakes N, failed M`, each kind of failure once, and
-exits 1 when more failed than allowed.
+exits 1 when more failed than allowed. If SIGNS_OF_LIFE names a folder, each success makes a file there, named
+after the process.
 """
 import argparse
 import collections
+import os
 import pathlib
 import socket
 import ssl
@@ -60,6 +62,8 @@ class Load:
             else:
                 with self.lock:
                     self.good += 1
+                if folder := os.environ.get("SIGNS_OF_LIFE"):
+                    pathlib.Path(folder, f"handshakes-{os.getpid()}").write_bytes(b"")
 
 
 def main():

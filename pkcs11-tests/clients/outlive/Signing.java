@@ -19,6 +19,7 @@ import java.util.concurrent.atomic.LongAdder;
 public final class Signing {
     private static final LongAdder signatures = new LongAdder();
     private static final Map<String, LongAdder> failures = new ConcurrentSkipListMap<>();
+    private static final String signsOfLife = System.getenv("SIGNS_OF_LIFE");
     private static Provider provider;
 
     public static void main(String[] arguments) throws Exception {
@@ -74,6 +75,9 @@ public final class Signing {
                     verifier.update(data);
                     Check.that("a signature is wrong", verifier.verify(signature));
                     signatures.increment();
+                    if (signsOfLife != null) {
+                        Files.write(Path.of(signsOfLife, "java-" + alias + "-" + Thread.currentThread().getName()), new byte[0]);
+                    }
                 }
             } catch (Exception | AssertionError failure) {
                 Throwable reason = failure.getCause() == null ? failure : failure.getCause();

@@ -1,7 +1,11 @@
 /* Makes AES keys and EC pairs on the token until a file appears, each with a label of its own. Then it begins anew and counts
  * them: what was answered with CKR_OK is there, and nothing is there twice. After a failure the next call has to succeed.
- * Usage: making MODULE PIN FILE */
+ * Usage: making MODULE PIN FILE [WAITING]
+ * WAITING is for a cluster, where one host after the other may fail, and keys take time to reach all. The program makes this
+ * file when it has made its last key, and counts when the file is gone. */
 #include "host.h"
+#include <signal.h>
+#include <sys/prctl.h>
 
 enum { MOST = 1000000 };
 static CK_RV answers[MOST];
@@ -37,21 +41,40 @@ static CK_RV make(CK_FUNCTION_LIST *p11, CK_SESSION_HANDLE session, int number) 
     return p11->C_GenerateKeyPair(session, &ec, public_attributes, 3, attributes, 2, &public_key, &key);
 }
 
+static void make_file(const char *path) {
+    FILE *file = fopen(path, "w");
+    if (!file || fclose(file))
+        exit(2);
+}
+
+static void show_life(void) {
+    char path[4096], *folder = getenv("SIGNS_OF_LIFE");
+    if (folder && snprintf(path, sizeof path, "%s/keys", folder) > 0)
+        make_file(path);
+}
+
 int main(int count, char **word) {
-    if (count != 4)
+    if (count != 4 && count != 5)
         return 2;
+    char *waiting = word[4];
+    prctl(PR_SET_PDEATHSIG, SIGKILL); /* A test that fails may remove FILE before it is seen. */
     CK_FUNCTION_LIST *p11 = functions(load(word[1], RTLD_NOW));
     CK_SESSION_HANDLE session = logged_in(p11, word[2]);
     int made = 0, calls = 0, in_a_row = 0, wrong = 0;
     while (access(word[3], F_OK) && calls < MOST) {
         answers[calls] = make(p11, session, calls);
-        if (answers[calls] == CKR_OK)
+        if (answers[calls] == CKR_OK) {
             made++;
-        else
-            usleep(100000);
+            show_life();
+        }
+        if (answers[calls] != CKR_OK || waiting) /* In a cluster, leave the hosts time to pass the keys on. */
+            usleep(answers[calls] ? 100000 : 20000);
         calls++;
     }
     p11->C_Finalize(NULL);
+    if (waiting)
+        for (make_file(waiting); !access(waiting, F_OK);)
+            usleep(100000);
     session = logged_in(p11, word[2]);
     printf("keys %d, other answers %d\n", made, calls - made);
     for (int number = 0; number < calls; number++) {
@@ -63,7 +86,7 @@ int main(int count, char **word) {
                               : there && there < wanted                  ? "half a pair"
                                                                          : NULL;
         in_a_row = answers[number] ? in_a_row + 1 : 0;
-        if (in_a_row == 2 && ++wrong)
+        if (in_a_row == 2 && !waiting && ++wrong)
             printf("%s: failed after a failure\n", label);
         if (answers[number])
             printf("answer 0x%lx, and the key is %sthere\n", answers[number], there ? "" : "not ");

@@ -1,4 +1,5 @@
-# The programs: `ready_NAME` prepares one, `begin_NAME` starts it and lets it sign until $work/enough is there. Sourced by run.
+# The programs: `ready_NAME` prepares one, `begin_NAME` starts it and lets it sign until $work/enough is there. Sourced by run,
+# and by ../hosts/run. If SIGNS_OF_LIFE names a folder, each thread makes a file of its own there whenever it has succeeded.
 as=
 [ "$(id -u)" != 0 ] || as="user www-data;"
 java_home=$(dirname "$(dirname "$(dpkg -L openjdk-17-jdk-headless | grep '/bin/javac$')")")
@@ -63,7 +64,7 @@ begin_provider() {
 
 ready_java() {
     sed "s#^library = .*#library = $module#" "$root/examples/java/strongroom.cfg" >"$work/java.cfg"
-    "$java_home/bin/javac" -Xlint:all -Werror -d "$work/classes" "$clients/java/Check.java" "$here/Signing.java"
+    "$java_home/bin/javac" -Xlint:all -Werror -d "$work/classes" "$clients/java/Check.java" "$clients/outlive/Signing.java"
 }
 begin_java() {
     counting java "${java[@]}" "$work/enough" rsa-site ec-site
@@ -71,9 +72,9 @@ begin_java() {
 }
 
 ready_go() {
-    GOCACHE=$artefacts-cache GO111MODULE=off GOPATH=/usr/share/gocode go build -o "$work/signing" "$here/signing.go"
+    GOCACHE=$artefacts-cache GO111MODULE=off GOPATH=/usr/share/gocode go build -o "$work/signing" "$clients/outlive/signing.go"
 }
-begin_go() { counting go env TOKEN_PIN="$pin" "$work/signing" "$module" outlive "$work/enough" rsa-site ec-site; }
+begin_go() { counting go env TOKEN_PIN="$pin" "$work/signing" "$module" "$token_name" "$work/enough" rsa-site ec-site; }
 
 ready_ssh-agent() {
     export SSH_AUTH_SOCK=$work/agent
@@ -101,9 +102,11 @@ signatures_by_agent() {
     ((good > 0 && failed == 0))
 }
 
-ready_keys() { gcc -Wall -Wextra -Werror -I"$root/include" -I"$root/pkcs11-tests/c" "$here/making.c" -o "$work/making"; }
-begin_keys() { counting keys keys_made; }
-keys_made() { "$work/making" "$module" "$pin" "$work/enough" | sort | uniq -c; }
+ready_keys() {
+    gcc -Wall -Wextra -Werror -I"$root/include" -I"$root/pkcs11-tests/c" "$clients/outlive/making.c" -o "$work/making"
+}
+begin_keys() { counting keys keys_made "$@"; }
+keys_made() { "$work/making" "$module" "$pin" "$work/enough" "$@" | sort | uniq -c; }
 
 no_crash() { # web servers start another process in the place of one that died
     ! cat "$work"/*/{nginx,apache}-error.log 2>/dev/null | grep -E "exit(ed on)? signal|Segmentation|\[(emerg|alert)\]|core dump"

@@ -37,10 +37,10 @@ func main() {
 		}
 		for i := 0; i < 2; i++ {
 			all.Add(1)
-			go func(label string) {
+			go func(label string, i int) {
 				defer all.Done()
-				work(label, key, os.Args[3])
-			}(label)
+				work(label, key, os.Args[3], fmt.Sprint("go-", label, "-", i))
+			}(label, i)
 		}
 	}
 	all.Wait()
@@ -57,7 +57,7 @@ func main() {
 	}
 }
 
-func work(label string, key crypto.Signer, enough string) {
+func work(label string, key crypto.Signer, enough string, thread string) {
 	for {
 		if _, err := os.Stat(enough); err == nil {
 			return
@@ -72,6 +72,8 @@ func work(label string, key crypto.Signer, enough string) {
 		lock.Unlock()
 		if err != nil {
 			time.Sleep(100 * time.Millisecond)
+		} else if folder := os.Getenv("SIGNS_OF_LIFE"); folder != "" {
+			os.WriteFile(folder+"/"+thread, nil, 0o600)
 		}
 	}
 }
