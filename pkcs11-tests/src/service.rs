@@ -119,6 +119,10 @@ impl Service {
 }
 
 impl Service {
+    pub fn process(&self) -> u32 {
+        self.child.id()
+    }
+
     pub fn signal(&self, number: i32) {
         // SAFETY: a signal to a child of ours that was not waited for.
         assert_eq!(unsafe { libc::kill(self.child.id() as i32, number) }, 0);

@@ -1,0 +1,174 @@
+//! `ci/bench hosts`: what a second host adds, what TLS costs, how soon a program goes on when its host dies, and how a host takes
+//! a wave of clients. Exits 1 when a promise is broken.
+//!
+//! Usage: `hosts [--quick]`; `STRONGROOM_MODULE` names the module, beside which the command lies. The two sides of a ratio take
+//! turns, and the median of these rounds counts, because other work on the machine comes and goes.
+
+#[path = "hosts/crowd.rs"]
+mod crowd;
+#[allow(dead_code)]
+#[path = "cluster/promises.rs"]
+mod promises;
+#[path = "hosts/site.rs"]
+mod site;
+
+use crowd::Crowd;
+use pkcs11_tests::Module;
+use pkcs11_tests::network::{Host, program};
+use promises::{Promises, costs_of, milliseconds, share};
+use site::{EC, RSA, Signer, Site};
+use std::time::{Duration, Instant};
+
+const THREADS: usize = 16;
+const CLIENTS: usize = 1000;
+/// How many programs use two hosts when one of them dies.
+const PROGRAMS: usize = 20;
+
+/// How much is measured.
+#[derive(Clone, Copy)]
+struct Effort {
+    rounds: usize,
+    /// Of one side in a round.
+    time: Duration,
+    /// Of each kind.
+    deaths: usize,
+}
+
+fn median(mut values: Vec<f64>) -> f64 {
+    values.sort_by(f64::total_cmp);
+    values[values.len() / 2]
+}
+
+/// The medians of two measurements that take turns, and of the second's ratio to the first.
+fn compare(rounds: usize, mut round: impl FnMut() -> [f64; 2]) -> [f64; 3] {
+    let all: Vec<[f64; 3]> = (0..rounds).map(|_| round()).map(|[one, two]| [one, two, two / one]).collect();
+    [0, 1, 2].map(|column| median(all.iter().map(|row| row[column]).collect()))
+}
+
+fn second_host(site: &Site, effort: Effort, promises: &mut Promises) {
+    println!("\nRSA-4096 signatures of {THREADS} threads.");
+    println!("Two services on one token's file stand for two hosts, each held to one processor by taskset.");
+    let processors = site::processors();
+    assert!(processors.len() > 1, "two hosts need two processors");
+    let hosts = [0, 1].map(|place| site.host_on(processors[place]));
+    let signers = [&[&hosts[0]][..], &[&hosts[0], &hosts[1]]]
+        .map(|hosts| Signer::new(program(&site.client(hosts)), RSA));
+    let rate = |signer: &Signer| signer.rate(THREADS, effort.time);
+    // Connections are made before the time counts.
+    for signer in &signers {
+        signer.count(THREADS, effort.time / 2);
+    }
+    let [one, two, ratio] = compare(effort.rounds, || signers.each_ref().map(rate));
+    println!("  a second: {one:.0} at one host, {two:.0} at two");
+    println!("  calls that they answered in all: {} and {}", hosts[0].calls(), hosts[1].calls());
+    promises.at_least("two hosts, times one", ratio, 1.8);
+}
+
+fn tls(site: &Site, effort: Effort, promises: &mut Promises) {
+    println!(
+        "\nP-256 signatures of one thread at one service, over its Unix socket and over TLS on loopback:"
+    );
+    let host = Host::start(&site.config);
+    let signers = [host.service().client.clone(), site.client(&[&host])]
+        .map(|config| Signer::new(program(&config), EC));
+    let [socket, tls, ratio] =
+        compare(effort.rounds, || signers.each_ref().map(|one| one.rate(1, effort.time)));
+    println!("  a second: {socket:.0} over the socket, {tls:.0} over TLS");
+    promises.at_least("TLS, of the socket's rate", ratio, 0.7);
+
+    let both = [std::process::id(), host.service().process()];
+    let used = || both.map(|process| costs_of(process).expect("it runs").processor).iter().sum::<Duration>();
+    let cost = |signer: &Signer| {
+        let before = used();
+        let count = signer.count(1, effort.time);
+        (used() - before).as_secs_f64() * 1e6 / count as f64
+    };
+    let [socket, tls, ratio] = compare(effort.rounds, || signers.each_ref().map(cost));
+    println!(
+        "  processor time of program and service for each: {socket:.0} µs over the socket, {tls:.0} µs over TLS"
+    );
+    promises.at_most("TLS, times the socket's processor time", ratio, 1.3);
+}
+
+/// How long the next signature takes for the programs whose host has just died.
+fn after_death(site: &Site, is_silent: bool) -> Vec<Duration> {
+    let mut hosts = [(); 2].map(|()| Host::start(&site.config));
+    let client = site.client(&hosts.each_ref());
+    // A program chooses its host by chance, and one thread stays there.
+    let programs = (0..PROGRAMS).map(|_| {
+        let before = hosts.each_ref().map(Host::calls);
+        let program = Crowd::gather(1, || {
+            let signer = Signer::in_own_process(&client);
+            (0..20).for_each(|_| signer.sign(signer.session));
+            move || signer.sign(signer.session)
+        });
+        let [first, second] = [0, 1].map(|place| hosts[place].calls() - before[place]);
+        (usize::from(second > first), program)
+    });
+    let mut programs: Vec<(usize, Crowd)> = programs.collect();
+    let dying = programs[0].0;
+    programs.retain(|(host, _)| *host == dying);
+    if is_silent {
+        hosts[dying].service().hang()
+    } else {
+        hosts[dying].kill()
+    }
+    programs.iter_mut().for_each(|(_, program)| program.go());
+    programs.iter_mut().map(|(_, program)| program.times().pop().expect("a signature failed")).collect()
+}
+
+fn deaths(site: &Site, effort: Effort, promises: &mut Promises) {
+    println!("\nA program's first signature after its host died, in {} deaths of each kind:", effort.deaths);
+    for (death, is_silent) in [("kill -9", false), ("SIGSTOP", true)] {
+        let mut times: Vec<_> = (0..effort.deaths).flat_map(|_| after_death(site, is_silent)).collect();
+        let [half, most, all] = [50, 99, 100].map(|of_hundred| share(&mut times, of_hundred));
+        println!("  {death}, {} programs: half after {half:.0} ms, all after {all:.0} ms", times.len());
+        promises.at_most(&format!("{death}: 99 of 100 after seconds"), most / 1e3, 2.0);
+    }
+}
+
+fn wave(site: &Site, promises: &mut Promises) {
+    println!("\n{CLIENTS} processes with one client's certificate come to one host at once.");
+    println!("Each makes a TLS connection, logs in with a password that costs little to check, and signs:");
+    let host = Host::start(&site.config);
+    let client = site.client(&[&host]);
+    // The processes share the library's pages. None of them has begun to use it.
+    let _library = Module::load();
+    let mut crowd = Crowd::gather(CLIENTS, || {
+        || {
+            let signer = Signer::in_own_process(&client);
+            signer.sign(signer.session);
+            // Its connection stays until all are served.
+            std::mem::forget(signer);
+        }
+    });
+    let begun = Instant::now();
+    crowd.go();
+    let served = crowd.times().len();
+    let took = milliseconds(begun.elapsed()) / 1e3;
+    let logins = host.connections().iter().filter(|row| row["users"] != "").count();
+    println!("  the host has {logins} programs that are logged in");
+    promises.at_least("served", served.min(logins) as f64, CLIENTS as f64);
+    promises.at_most("all after seconds", took, 10.0);
+}
+
+fn main() {
+    assert!(
+        std::env::var_os("STRONGROOM_MODULE").is_some(),
+        "the debug build is no measure: use ci/bench hosts"
+    );
+    let effort = match std::env::args().any(|argument| argument == "--quick") {
+        true => Effort { rounds: 1, time: Duration::from_secs(1), deaths: 1 },
+        false => Effort { rounds: 5, time: Duration::from_secs(2), deaths: 15 },
+    };
+    let mut promises = Promises::default();
+    println!("Hosts and their clients on one machine; load before: {}", promises::load());
+    let site = Site::new();
+    second_host(&site, effort, &mut promises);
+    tls(&site, effort, &mut promises);
+    deaths(&site, effort, &mut promises);
+    wave(&site, &mut promises);
+    println!("\nload after: {}; {} promises broken", promises::load(), promises.broken);
+    drop(site);
+    std::process::exit(i32::from(promises.broken > 0));
+}

@@ -1,0 +1,82 @@
+//! Processes that get ready, and then do one thing at the same moment.
+
+use std::io::{PipeReader, PipeWriter, Read, Write, pipe};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::{Duration, Instant};
+
+/// No process lives longer.
+const LIFE_SECONDS: u32 = 120;
+/// In place of a time.
+const FAILED: u64 = u64::MAX;
+
+/// The processes are killed with this value.
+pub struct Crowd {
+    processes: Vec<libc::pid_t>,
+    start: PipeWriter,
+    reports: PipeReader,
+}
+
+impl Crowd {
+    /// Forks, and waits until each process has run `prepare`, which returns its work. The caller must have one thread.
+    pub fn gather<Work: FnOnce()>(count: usize, prepare: impl Fn() -> Work) -> Crowd {
+        let ((started, start), (reports, report)) = (pipe().expect("a pipe"), pipe().expect("a pipe"));
+        let mut crowd = Crowd { processes: Vec::new(), start, reports };
+        for _ in 0..count {
+            // SAFETY: there is no other thread, and the child never returns.
+            match unsafe { libc::fork() } {
+                0 => live(&prepare, &started, &report),
+                process @ 1.. => crowd.processes.push(process),
+                _ => panic!("no process: {}", std::io::Error::last_os_error()),
+            }
+        }
+        drop(report);
+        assert_eq!(crowd.times().len(), count, "not all got ready");
+        crowd
+    }
+
+    /// Lets all begin their work.
+    pub fn go(&mut self) {
+        self.start.write_all(&vec![0; self.processes.len()]).expect("the start");
+    }
+
+    /// Waits for all. Returns how long the work took for those that succeeded.
+    pub fn times(&mut self) -> Vec<Duration> {
+        let report = |_| {
+            let mut bytes = [0; 8];
+            self.reports.read_exact(&mut bytes).ok().map(|()| u64::from_ne_bytes(bytes))
+        };
+        let reports = (0..self.processes.len()).map_while(report);
+        reports.filter(|micros| *micros != FAILED).map(Duration::from_micros).collect()
+    }
+}
+
+fn live<Work: FnOnce()>(prepare: impl Fn() -> Work, mut started: &PipeReader, mut report: &PipeWriter) -> ! {
+    // SAFETY: both only end this process: with its parent, or when it hangs.
+    unsafe {
+        libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL);
+        libc::alarm(LIFE_SECONDS);
+    }
+    let micros = catch_unwind(AssertUnwindSafe(|| {
+        let work = prepare();
+        report.write_all(&[0; 8]).and_then(|()| started.read_exact(&mut [0])).expect("the start");
+        let begun = Instant::now();
+        work();
+        begun.elapsed().as_micros() as u64
+    }));
+    let _ = report.write_all(&micros.unwrap_or(FAILED).to_ne_bytes());
+    loop {
+        std::thread::park();
+    }
+}
+
+impl Drop for Crowd {
+    fn drop(&mut self) {
+        for process in &self.processes {
+            // SAFETY: a child of ours that was not waited for.
+            unsafe {
+                libc::kill(*process, libc::SIGKILL);
+                libc::waitpid(*process, std::ptr::null_mut(), 0);
+            }
+        }
+    }
+}

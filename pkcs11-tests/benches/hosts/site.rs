@@ -1,0 +1,118 @@
+//! A token with two keys, its hosts and clients, and programs that sign.
+
+use cryptoki_sys::*;
+use pkcs11_tests::keys::{bytes, number};
+use pkcs11_tests::network::{Host, answer, enroll};
+use pkcs11_tests::params::mechanism;
+use pkcs11_tests::{Module, PIN, RW, call, cheap_config, make_user};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use std::cell::Cell;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+/// A key's type, which is its label too, and what it signs with.
+pub type Kind = (&'static str, CK_MECHANISM_TYPE);
+pub const RSA: Kind = ("RSA-4096", CKM_RSA_PKCS);
+pub const EC: Kind = ("P-256", CKM_ECDSA);
+
+pub struct Site {
+    pub config: PathBuf,
+    clients: Cell<usize>,
+    _folder: tempfile::TempDir,
+}
+
+impl Site {
+    pub fn new() -> Site {
+        // The hosts inherit this. Their unit for systemd raises the limit, too.
+        let maximum = getrlimit(Resource::Nofile).maximum;
+        setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).expect("more open files");
+        let (_folder, config) = cheap_config();
+        let text = std::fs::read_to_string(&config).expect("configuration");
+        std::fs::write(&config, text + "[service]\nconnections = 2000\n").expect("configuration");
+        answer(&config, &["cluster", "activate"]);
+        make_user(&config, "user", PIN);
+        for (name, _) in [RSA, EC] {
+            answer(&config, &["key", "create", name, "--type", name]);
+        }
+        Site { config, clients: Cell::new(0), _folder }
+    }
+
+    /// A host that is held to this processor.
+    pub fn host_on(&self, processor: usize) -> Host {
+        let host = Host::start(&self.config);
+        let numbers = [processor.to_string(), host.service().process().to_string()];
+        let held =
+            Command::new("taskset").args(["--all-tasks", "--cpu-list", "--pid"]).args(numbers).output();
+        assert!(held.expect("taskset").status.success(), "the host is not held to its processor");
+        host
+    }
+
+    /// The configuration of a new client of these hosts.
+    pub fn client(&self, hosts: &[&Host]) -> PathBuf {
+        enroll(hosts, &format!("web{}", self.clients.replace(self.clients.get() + 1)), &[])
+    }
+}
+
+/// The processors that this process may use.
+pub fn processors() -> Vec<usize> {
+    // SAFETY: a set is plain data, and is as long as the call is told. Only places within it are read.
+    unsafe {
+        let mut set: libc::cpu_set_t = std::mem::zeroed();
+        assert_eq!(libc::sched_getaffinity(0, size_of_val(&set), &mut set), 0);
+        (0..libc::CPU_SETSIZE as usize).filter(|number| libc::CPU_ISSET(*number, &set)).collect()
+    }
+}
+
+/// A program that is logged in, and has found its key.
+pub struct Signer {
+    module: Module,
+    pub session: CK_SESSION_HANDLE,
+    key: CK_OBJECT_HANDLE,
+    mechanism: CK_MECHANISM_TYPE,
+}
+
+impl Signer {
+    pub fn new(module: Module, (label, mechanism): Kind) -> Signer {
+        let session = module.user();
+        let found =
+            module.find(session, &[bytes(CKA_LABEL, label.as_bytes()), number(CKA_CLASS, CKO_PRIVATE_KEY)]);
+        Signer { key: found.expect("a search")[0], module, session, mechanism }
+    }
+
+    /// With the P-256 key, for a process that has no other signer, and so needs no copy of the library.
+    pub fn in_own_process(client: &Path) -> Signer {
+        let module = Module::load();
+        module.initialize(client).expect("C_Initialize");
+        Signer::new(module, EC)
+    }
+
+    pub fn sign(&self, session: CK_SESSION_HANDLE) {
+        let (mut hash, mut signature, mut length) = ([1; 32], [0; 512], 512);
+        assert_eq!(call!(self.module, C_SignInit, session, &mut mechanism(self.mechanism), self.key), CKR_OK);
+        let signed =
+            call!(self.module, C_Sign, session, hash.as_mut_ptr(), 32, signature.as_mut_ptr(), &mut length);
+        assert_eq!(signed, CKR_OK);
+    }
+
+    /// How many signatures so many threads begin in this time. Waits for the last ones.
+    pub fn count(&self, threads: usize, time: Duration) -> usize {
+        let end = Instant::now() + time;
+        let work = || {
+            let session = self.module.session(RW).expect("a session");
+            let count = std::iter::from_fn(|| (Instant::now() < end).then(|| self.sign(session))).count();
+            assert_eq!(call!(self.module, C_CloseSession, session), CKR_OK);
+            count
+        };
+        std::thread::scope(|scope| {
+            let threads: Vec<_> = (0..threads).map(|_| scope.spawn(work)).collect();
+            threads.into_iter().map(|thread| thread.join().expect("its signatures")).sum()
+        })
+    }
+
+    /// Signatures a second.
+    pub fn rate(&self, threads: usize, time: Duration) -> f64 {
+        let begun = Instant::now();
+        self.count(threads, time) as f64 / begun.elapsed().as_secs_f64()
+    }
+}
