@@ -27,6 +27,7 @@ make_network() {
 as_officer() { STRONGROOM_OFFICER_PASSWORD=$so_pin "$@"; }
 make_cluster() {
     local n
+    export ETCD_PRE_VOTE=true # A member that comes back causes no election.
     step "certificates for etcd" make_certificates
     step "three members of etcd ($kind)" start_all_etcd
     for n in 1 2 3; do
