@@ -1,4 +1,4 @@
-/* Makes AES keys and EC pairs on the token until a file appears, each with a label of its own. Then it begins anew and counts
+/* Makes AES keys and EC pairs on the token until a file appears, with labels that no other run has. Then it begins anew and counts
  * them: what was answered with CKR_OK is there, and nothing is there twice. After a failure the next call has to succeed.
  * Usage: making MODULE PIN FILE [WAITING]
  * WAITING is for a cluster, where one host after the other may fail, and keys take time to reach all. The program makes this
@@ -30,7 +30,7 @@ static CK_RV make(CK_FUNCTION_LIST *p11, CK_SESSION_HANDLE session, int number) 
     CK_BBOOL yes = CK_TRUE;
     CK_ULONG bytes = 32;
     CK_ATTRIBUTE attributes[] = {{CKA_TOKEN, &yes, 1},
-                                 {CKA_LABEL, label, (CK_ULONG)sprintf(label, "made-%d", number)},
+                                 {CKA_LABEL, label, (CK_ULONG)sprintf(label, "made-%d-%d", (int)getpid(), number)},
                                  {CKA_VALUE_LEN, &bytes, sizeof bytes},
                                  {CKA_EC_PARAMS, p256, sizeof p256}};
     CK_ATTRIBUTE public_attributes[] = {attributes[0], attributes[1], attributes[3]};
@@ -79,7 +79,7 @@ int main(int count, char **word) {
     printf("keys %d, other answers %d\n", made, calls - made);
     for (int number = 0; number < calls; number++) {
         char label[32];
-        sprintf(label, "made-%d", number);
+        sprintf(label, "made-%d-%d", (int)getpid(), number);
         CK_ULONG there = count_of(p11, session, label), wanted = objects(number);
         const char *finding = there > wanted                             ? "there twice"
                               : answers[number] == CKR_OK && !there      ? "lost"
