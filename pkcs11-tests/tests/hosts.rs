@@ -286,6 +286,18 @@ fn one_host_alone_is_outlived_and_found_late() {
     assert_eq!(sign(&late, late.user(), key), CKR_OK);
 }
 
+/// nginx starts as root, and libp11 calls C_Initialize again in each worker.
+#[test]
+fn a_worker_that_cannot_read_the_clients_key_has_its_parents() {
+    let site = Site::new(1);
+    let client = site.enroll("web1", &[]);
+    let (module, _, key) = signer(&client);
+    std::fs::remove_file(identity(&client)).expect("the key's end");
+    let starts_anew =
+        || call!(module, C_Initialize, null_mut()) == CKR_OK && sign(&module, module.user(), key) == CKR_OK;
+    assert!(Child::start(starts_anew).ends_well());
+}
+
 #[test]
 fn a_program_goes_on_at_the_next_host_when_one_dies_or_hangs() {
     let mut site = Site::new(3);

@@ -8,7 +8,6 @@ use crate::stream::Stream;
 use crate::tls::{self, PublicKey};
 use std::io::{self, ErrorKind};
 use std::path::Path;
-use std::sync::OnceLock;
 use std::time::Duration;
 
 /// How long a client waits for a service.
@@ -44,40 +43,24 @@ impl Times {
 
 pub struct Dialer {
     pub slot: RemoteSlot,
-    /// The identity as it was read first. Servers start as root, and their workers cannot read the file.
-    identity: OnceLock<Identity>,
     /// The one host that a machine believes before it is enrolled.
     enrolls_at: Option<PublicKey>,
 }
 
 impl Dialer {
     pub fn new(slot: RemoteSlot) -> Dialer {
-        let dialer = Dialer { slot, identity: OnceLock::new(), enrolls_at: None };
-        // An error shows when a connection is needed.
+        let dialer = Dialer { slot, enrolls_at: None };
+        // Now the process may still have the right to read it. An error shows when a connection is needed.
         let _ = dialer.identity();
         dialer
     }
 
     pub fn to_enroll(slot: RemoteSlot, host: PublicKey) -> Dialer {
-        Dialer { slot, identity: OnceLock::new(), enrolls_at: Some(host) }
+        Dialer { slot, enrolls_at: Some(host) }
     }
 
-    /// The same for a forked child. It waits for no thread of its parent.
-    #[cfg(unix)]
-    pub fn for_child(&self) -> Dialer {
-        let identity = self.identity.get().cloned().map_or_else(OnceLock::new, OnceLock::from);
-        Dialer { slot: self.slot.clone(), identity, enrolls_at: None }
-    }
-
-    /// The identity as its file has it now, if that can be read.
     fn identity(&self) -> io::Result<Identity> {
-        match Identity::read(self.slot.identity.as_deref().ok_or(ErrorKind::InvalidInput)?) {
-            Ok(identity) => {
-                let _ = self.identity.set(identity.clone());
-                Ok(identity)
-            }
-            Err(error) => self.identity.get().cloned().ok_or(error),
-        }
+        Identity::latest(self.slot.identity.as_deref().ok_or(ErrorKind::InvalidInput)?)
     }
 
     /// A connection over which no call was sent. Its time is limited until the caller has greeted the service, and calls

@@ -69,16 +69,16 @@ fn random() -> u64 {
 
 impl Hosts {
     pub fn new(slot: RemoteSlot, room_for: RoomFor) -> Hosts {
-        Hosts::of(Dialer::new(slot), room_for, random() as u16 as usize, false)
+        Hosts::of(Arc::new(Dialer::new(slot)), room_for, random() as u16 as usize, false)
     }
 
     /// The same hosts for a forked child, without connections.
     pub fn for_child(&self) -> Hosts {
-        Hosts::of(self.dialer.for_child(), self.room_for, self.chance, self.was_there())
+        Hosts::of(Arc::clone(&self.dialer), self.room_for, self.chance, self.was_there())
     }
 
-    fn of(dialer: Dialer, room_for: RoomFor, chance: usize, was_there: bool) -> Hosts {
-        let (count, dialer) = (dialer.slot.service.len(), Arc::new(dialer));
+    fn of(dialer: Arc<Dialer>, room_for: RoomFor, chance: usize, was_there: bool) -> Hosts {
+        let count = dialer.slot.service.len();
         let host = |place| Host {
             service: Service::new(&dialer, place, room_for, was_there),
             busy: AtomicUsize::new(0),

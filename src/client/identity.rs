@@ -4,13 +4,14 @@
 use crate::tls::{self, PublicKey};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use once_cell::race::OnceBox;
 use rustls::pki_types::pem::{PemObject, SectionKind};
 use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
 use rustls::sign::CertifiedKey;
 use std::io::{Error, ErrorKind, Result};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-#[derive(Clone)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct Identity {
     /// PKCS#8.
     pub(crate) key: Vec<u8>,
@@ -18,7 +19,36 @@ pub struct Identity {
     pub hosts: Vec<PublicKey>,
 }
 
+/// What this process has read, the oldest first. It has no lock, which a forked child might find held.
+static READ: OnceBox<Read> = OnceBox::new();
+
+struct Read {
+    path: PathBuf,
+    identity: Identity,
+    next: OnceBox<Read>,
+}
+
 impl Identity {
+    /// What the file has now, or else what it had when this process or its parent last read it. Servers start as root, and
+    /// their workers cannot read the file, even if they call C_Initialize again.
+    pub(crate) fn latest(path: &Path) -> Result<Identity> {
+        let (mut end, mut last) = (&READ, None);
+        while let Some(read) = end.get() {
+            last = if read.path == path { Some(&read.identity) } else { last };
+            end = &read.next;
+        }
+        let identity = Identity::read(path).or_else(|error| last.cloned().ok_or(error))?;
+        if last != Some(&identity) {
+            let mut new =
+                Box::new(Read { path: path.into(), identity: identity.clone(), next: OnceBox::new() });
+            // Another thread may have been faster.
+            while let Err(back) = end.set(new) {
+                (new, end) = (back, end.get().map_or(end, |other| &other.next));
+            }
+        }
+        Ok(identity)
+    }
+
     /// The error names the file. Its kind is `InvalidInput`.
     pub fn read(path: &Path) -> Result<Identity> {
         let read = std::fs::read(path).and_then(|text| {
