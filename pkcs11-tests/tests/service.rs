@@ -186,6 +186,8 @@ fn a_program_uses_a_key_that_it_never_has() {
 fn a_service_that_stays_away_is_missed() {
     let (_folder, config, service) = served();
     let (client_config, mut client) = (service.client.clone(), client(&service));
+    // The next C_SignInit is answered without the service, so C_Sign fails, and must end the operation.
+    assert_eq!(client.ask("mac it"), "0");
     drop(service);
     let mut late = Role::start(&client_config, "role_client");
     assert_eq!(late.number("open it"), CKR_TOKEN_NOT_PRESENT, "a program that never had it does not wait");

@@ -5,7 +5,7 @@
 //! answer is made again, if it may be.
 
 use crate::address::MOST_HOSTS;
-use crate::calls::Function;
+use crate::calls::{Function, Step};
 use crate::changes::Changes;
 use crate::comeback::request;
 use crate::connection::{Manner, Missed};
@@ -183,8 +183,6 @@ impl Slot {
     pub fn call(&self, call: &mut Call<'_>, take: &dyn Fn(&[u8]) -> Result<CK_RV>) -> Result<CK_RV> {
         let (name, function) = (call.request.name, call.function);
         call.request.number = if function.makes { self.numbers.next() } else { None };
-        let has_session = call.session.is_some();
-        let away = |error| if has_session { Error::DeviceRemoved } else { error };
         // The hosts that may have carried it out, and those that take no changes.
         let (mut cut, mut refused) = (Vec::new(), Vec::new());
         let mut tries = Tries::new(&self.hosts);
@@ -216,12 +214,25 @@ impl Slot {
                     let why = format_args!("{name} may have been carried out: {}", error.name()).to_string();
                     return Err(Error::DeviceError.because(why));
                 }
-                Err(Missed::Absent(error) | Missed::Cut(error)) if !tries.wait() => return Err(away(error)),
-                Err(Missed::Ended) if !tries.wait() => return Err(Error::DeviceRemoved),
+                Err(Missed::Absent(error) | Missed::Cut(error)) if !tries.wait() => {
+                    return Err(self.give_up(call, error));
+                }
+                Err(Missed::Ended) if !tries.wait() => return Err(self.give_up(call, Error::DeviceRemoved)),
                 Err(Missed::Ended | Missed::Absent(_)) => {}
                 Err(Missed::Cut(_)) => cut.push(host),
             }
         }
+    }
+
+    /// The error of a call that no host took. As any error, it ends the call's operation, so that the program can begin another.
+    fn give_up(&self, call: &Call<'_>, error: Error) -> Error {
+        let Some(number) = call.session else { return error };
+        if let Some((_, Step::Continues | Step::Ends)) = call.function.step
+            && let Some(session) = locked(&self.state).sessions.get_mut(&number)
+        {
+            session.end_operations(!0);
+        }
+        Error::DeviceRemoved
     }
 
     /// Makes a call once, at the host with this place.
