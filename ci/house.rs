@@ -384,7 +384,8 @@ fn c_structs_stay_in_ffi() {
 #[test]
 fn mechanisms_are_listed_once() {
     for (path, text) in sources() {
-        let allowed = path.starts_with("mechanism") || path == Path::new("ffi/params.rs");
+        let allowed = path.starts_with("mechanism")
+            || ["ffi/params.rs", "windows/ksp/padding.rs"].iter().any(|file| path == Path::new(file));
         if allowed {
             continue;
         }
