@@ -11,6 +11,7 @@ use crate::token::objects::sharing::take_all;
 use crate::token::people::new_keys;
 use crate::token::people::strangers::unknown_names;
 use crate::token::policy::Operation;
+use crate::token::records::client;
 use crate::token::records::host;
 use crate::token::records::login::still_good;
 use crate::token::records::resets::Part;
@@ -336,7 +337,7 @@ impl Token {
     /// stay. Officers cannot lock themselves (`ActionProhibited`), so one officer always stays.
     pub fn lock_user(&self, access: Access<'_>, name: &str) -> Result<()> {
         let officer = Self::officer(access, Operation::ManageUsers)?;
-        let store = self.store()?;
+        let (store, has_clients) = (self.store()?, !self.client_ids()?.is_empty());
         self.write(&store, Durable::AsConfigured, |change| {
             still_good(change, officer)?;
             let mut user = change.user_named(name)?.ok_or_else(|| nobody(name))?;
@@ -345,6 +346,10 @@ impl Token {
             }
             user.bar();
             user.save(change)?;
+            // Their tickets must not work again when the lock ends.
+            if has_clients {
+                client::count_logout(change, user.header.id)?;
+            }
             change.audit(Some(officer), Note::of(Event::Locked).user(user.person()))
         })?;
         // The user is locked, whatever this returns: the next look at the file sees it, too.

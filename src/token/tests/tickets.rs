@@ -41,7 +41,13 @@ fn a_ticket_is_good_for_its_client_until_the_login_is_ended() {
     assert!(has_ended(&user) && has_ended(&again) && !has_ended(&later));
     assert!(is_refused(&token, &ticket, &web1) && !is_refused(&token, &next, &web1));
 
-    token.revoke(access(&login(&token, Role::Officer, "so")), "web1").unwrap();
+    let officer = login(&token, Role::Officer, "so");
+    token.lock_user(access(&officer), "user").unwrap();
+    token.unlock(access(&officer), "user").unwrap();
+    assert!(is_refused(&token, &next, &web1), "a lock ends it for good");
+
+    let next = token.ticket(&login(&token, Role::User, "user"), &web1).unwrap();
+    token.revoke(access(&officer), "web1").unwrap();
     assert!(token.client_with(b"web1").unwrap().is_none());
     assert!(is_refused(&token, &next, &enrolled(&token, "web1")), "a new client of the same name");
 }
