@@ -156,6 +156,11 @@ fn a_client_reaches_its_own_users_and_slot_only() {
     // A user who is gone leaves a list that is not empty, and another one of that name is not in it.
     answer(&site.config, &["user", "delete", "web"]);
     make_user(&site.config, "web", b"of-the-web");
+    let session = module.session(RW).expect("a session");
+    soon("also for a program that was connected", || {
+        let _ = call!(module, C_Logout, session);
+        module.login_user(session, CKU_USER, b"web", b"of-the-web") == Err(CKR_ACTION_PROHIBITED)
+    });
     let module = program(&client);
     let session = module.session(RW).expect("a session");
     assert!([&b"web:of-the-web"[..], PIN].iter().all(|pin| module.login(session, CKU_USER, pin).is_err()));

@@ -215,10 +215,23 @@ impl Server {
         // A host that was removed from its cluster would hear of no revocation.
         let known = if token.was_removed()? { Vec::new() } else { token.client_ids()? };
         let known: BTreeSet<_> = known.into_iter().collect();
+        let mut names = BTreeMap::new();
         for (caller, socket) in connected {
-            let is_good = |one: &Enrolled| known.contains(&one.client.id) && !one.client.has_expired();
-            if !caller.enrolled.as_ref().is_some_and(is_good) && socket.shutdown(Shutdown::Both).is_ok() {
-                log::warn!("{} was hung up on: it is no client of this host any more", caller.process);
+            let Some(Enrolled { client, .. }) = &caller.enrolled else { continue };
+            if !names.contains_key(&client.users) {
+                // Users who cannot be read must not keep a revoked client connected.
+                names.insert(client.users.clone(), token.users_of(client).ok());
+            }
+            let why = if !known.contains(&client.id) || client.has_expired() {
+                "it is no client of this host any more"
+            } else if names[&client.users].as_ref().is_some_and(|now| *now != caller.users) {
+                // A connection knows its users by name, and another user may get that name. Its program comes back by itself.
+                "one of its users was renamed or deleted"
+            } else {
+                continue;
+            };
+            if socket.shutdown(Shutdown::Both).is_ok() {
+                log::warn!("{} was hung up on: {why}", caller.process);
             }
         }
         self.host.end_logins(&token.ended_tickets()?);
