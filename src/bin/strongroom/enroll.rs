@@ -166,16 +166,23 @@ fn update(context: &mut Context) -> Outcome {
         return Err(Failure::new(format!("The token of slot {} is not on other hosts.", context.slot_id()))
             .next("name the slot with --slot; `strongroom slot list` shows them."));
     };
-    let (mut lists, mut failure) = (Vec::new(), None);
+    let (mut lists, mut failure, mut is_current) = (Vec::new(), None, false);
     for (_, answer) in hosts::ask(slot) {
-        match answer.and_then(|answer| answer.trouble().map_or(Ok(answer), Err)) {
-            Ok(answer) => lists.push(answer.hosts.keys),
-            Err(why) => drop(failure.get_or_insert(why)),
-        }
+        let trouble = match answer {
+            // A host that is cut off has an old list, which may still keep a removed host from naming itself.
+            Ok(answer) => {
+                let trouble = answer.trouble();
+                lists.push(answer.hosts.keys);
+                trouble
+            }
+            Err(why) => Some(why),
+        };
+        is_current |= trouble.is_none();
+        failure = failure.or(trouble);
     }
     let named = lists.first().into_iter().flatten().filter(|key| lists.iter().all(|list| list.contains(key)));
     let hosts: Vec<_> = named.copied().collect();
-    if hosts.is_empty() {
+    if hosts.is_empty() || !is_current {
         let apart = Failure::new("The slot's hosts have no member of their cluster in common.");
         return Err(failure.unwrap_or(apart.next("take a removed host out of `service` first.")));
     }
@@ -186,7 +193,7 @@ fn update(context: &mut Context) -> Outcome {
     write(path, &identity)?;
     let sentence = format!(
         "This client believes the cluster's present hosts: {count} in all, {added} new, {removed} no longer.\nNext: name them \
-         in `service` of slot {}, and restart programs that should use a new one.",
+         in `service` of slot {}, and restart the programs.",
         slot.id
     );
     Ok(Answer::done(sentence, json!({ "hosts": count, "added": added, "removed": removed })))
