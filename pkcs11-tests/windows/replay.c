@@ -274,6 +274,7 @@ static void passwords(void) {
                           .CredentialBlob = (BYTE *)L"12345678", .CredentialBlobSize = 16, .Persist = CRED_PERSIST_LOCAL_MACHINE};
     H key = open_key(L"p256", 0, 0), other;
     hash("sha256");
+    NUMBER_IS(key, L"Key Usage", NCRYPT_ALLOW_SIGNING_FLAG);
     GIVES(NTE_SILENT_CONTEXT, try_to_sign(key));
     /* A program that repeats a wrong password does not lock its user. */
     for (int round = 0; round < 10; round++) {

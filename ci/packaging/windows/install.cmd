@@ -6,21 +6,24 @@ set "programs=%ProgramFiles%\Strongroom"
 set "data=%ProgramData%\Strongroom"
 set "wide=%SystemRoot%\System32\strongroom-ksp.dll"
 set "narrow=%SystemRoot%\SysWOW64\strongroom-ksp.dll"
+rem A 32-bit prompt takes SysWOW64 for System32.
+if defined PROCESSOR_ARCHITEW6432 echo Run this in a 64-bit prompt. & exit /b 1
 if /i "%~1"=="remove" goto remove
 
 rem Any user may make a folder in ProgramData, and its configuration would say where passwords go.
-if not exist "%data%" goto folder
-if exist "%programs%\strongroom.exe" goto files
+if not exist "%data%" goto folders
+if exist "%programs%" goto files
 echo %data% is there already. Move it away, and bring its files back afterwards if they are yours.
 exit /b 1
 
-:folder
+:folders
+rem Only an administrator can make the first one.
+if not exist "%programs%" mkdir "%programs%" || goto failed
 mkdir "%data%" || goto failed
 rem The system and administrators, by numbers: their names depend on the language.
 icacls "%data%" /inheritance:r /grant:r *S-1-5-18:(OI)(CI)F *S-1-5-32-544:(OI)(CI)F >nul || goto failed
 
 :files
-if not exist "%programs%" mkdir "%programs%"
 copy /y "%~dp0strongroom.exe" "%programs%" >nul || goto failed
 call :replace "%~dp0x64\strongroom-ksp.dll" "%wide%" || goto failed
 call :replace "%~dp0x86\strongroom-ksp.dll" "%narrow%" || goto failed
@@ -28,17 +31,24 @@ call :replace "%~dp0x86\strongroom-ksp.dll" "%narrow%" || goto failed
 echo Next: "%programs%\strongroom.exe" enroll LINE
 exit /b 0
 
-rem A provider that programs have loaded cannot be overwritten, but it can be renamed.
 :replace
-if exist "%~2.old" del "%~2.old" >nul 2>&1
-if exist "%~2" move /y "%~2" "%~2.old" >nul
+call :take_away "%~2" || exit /b 1
 copy /y "%~1" "%~2" >nul
 exit /b %errorlevel%
 
+rem A provider that programs have loaded cannot be deleted, but it can be renamed.
+:take_away
+del "%~1" "%~1.*.old" >nul 2>&1
+if exist "%~1" move "%~1" "%~1.%random%.old" >nul
+if exist "%~1" exit /b 1
+exit /b 0
+
 :remove
-"%programs%\strongroom.exe" windows unregister
-del "%wide%" "%narrow%" "%programs%\strongroom.exe"
-exit /b %errorlevel%
+"%programs%\strongroom.exe" windows unregister || exit /b 1
+call :take_away "%wide%" || exit /b 1
+call :take_away "%narrow%" || exit /b 1
+del "%programs%\strongroom.exe"
+exit /b 0
 
 :failed
 echo Strongroom is not installed. Is this an administrator's prompt?

@@ -49,7 +49,7 @@ pub struct Pair {
 }
 
 /// The attributes that are read of a key. The first three say what it is.
-const READ: [u64; 10] = [
+const READ: [u64; 12] = [
     CKA_LABEL,
     CKA_KEY_TYPE,
     CKA_EC_PARAMS,
@@ -59,6 +59,8 @@ const READ: [u64; 10] = [
     CKA_UNIQUE_ID,
     CKA_SIGN,
     CKA_DECRYPT,
+    CKA_VERIFY,
+    CKA_ENCRYPT,
     CKA_ALWAYS_AUTHENTICATE,
 ];
 
@@ -132,12 +134,15 @@ impl Pair {
         let public = key
             .algorithm()
             .and_then(|algorithm| PublicKey::new(algorithm, numbers, key.bytes(CKA_PUBLIC_KEY_INFO)));
+        // Without a PIN, the public half says what the key is for.
+        let (signs, decrypts) =
+            if token.has_pin() { (CKA_SIGN, CKA_DECRYPT) } else { (CKA_VERIFY, CKA_ENCRYPT) };
         let may = |kind, flag| if key.flag(kind) { flag } else { 0 };
         Ok(Pair {
             token,
             handle,
             public: public.ok_or(NTE_NOT_SUPPORTED)?,
-            usage: may(CKA_SIGN, NCRYPT_ALLOW_SIGNING_FLAG) | may(CKA_DECRYPT, NCRYPT_ALLOW_DECRYPT_FLAG),
+            usage: may(signs, NCRYPT_ALLOW_SIGNING_FLAG) | may(decrypts, NCRYPT_ALLOW_DECRYPT_FLAG),
             unique_name: key.text(CKA_UNIQUE_ID),
             asks_password: key.flag(CKA_ALWAYS_AUTHENTICATE),
         })
