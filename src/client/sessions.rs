@@ -40,8 +40,9 @@ pub struct Session {
     pub twins: Vec<Twin>,
     /// The place of the host where its operations run.
     pub host: usize,
-    /// An operation failed, and may wait at this host all the same: for its key's PIN, for instance.
-    may_wait: bool,
+    /// Operations that failed, and may go on at this host all the same: one that waits for its key's PIN, one of two that run
+    /// together, or one for messages after a forged message.
+    may_go_on: CK_FLAGS,
     /// Why an operation could not go on at another service. Its next call returns this.
     lost: Option<Error>,
     /// The last beginning that went well.
@@ -72,7 +73,7 @@ impl Session {
             flags,
             twins: twin.into_iter().collect(),
             host: twin.map_or(0, |twin| host_of(twin.application)),
-            may_wait: false,
+            may_go_on: 0,
             lost: None,
             last: None,
             active: 0,
@@ -129,7 +130,7 @@ impl Session {
 
     /// The host that has this session's operations, if one has.
     pub fn bound_to(&self) -> Option<usize> {
-        (self.active != 0 && self.journal.is_known() || self.may_wait).then_some(self.host)
+        (self.active != 0 && self.journal.is_known() || self.may_go_on != 0).then_some(self.host)
     }
 
     /// From now on, the operations run at this host. Returns the twin in which they must be ended, if there is one.
@@ -144,7 +145,7 @@ impl Session {
 
     /// The operations begin again with the next call, or cannot go on.
     fn leave_host(&mut self) {
-        self.may_wait = false;
+        self.may_go_on = 0;
         if self.journal.begin_again() && !self.is_confirmed || self.active == 0 {
             return;
         }
@@ -239,7 +240,9 @@ impl Session {
                 self.is_confirmed = true;
             }
             "C_SessionCancel" if code == CKR_OK => {
-                self.end_operations(words.get(1).copied().unwrap_or(!0));
+                let cancelled = words.get(1).copied().unwrap_or(!0);
+                self.may_go_on &= !cancelled;
+                self.end_operations(cancelled);
                 if self.active != 0 {
                     self.journal.add(message, Some(answer));
                 }
@@ -251,8 +254,9 @@ impl Session {
             _ => self.is_used |= function.makes && code == CKR_OK,
         }
         let has_failed = code != CKR_OK && code != CKR_BUFFER_TOO_SMALL;
-        if function.step.is_some() {
-            self.may_wait = has_failed;
+        match function.step {
+            Some((operation, _)) if has_failed => self.may_go_on |= operation,
+            _ => self.may_go_on &= !ended,
         }
         if has_failed {
             self.last = None;
