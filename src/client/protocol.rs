@@ -328,8 +328,9 @@ impl Incoming {
         if !self.wait_for(&mut from, HEAD)? {
             return Ok(None);
         }
-        let length = HEAD + self.announced();
-        let came = self.wait_for_whole(from, length, HEAD + most)?;
+        // Where usize has 32 bits, a plain sum would overflow.
+        let length = self.announced().saturating_add(HEAD);
+        let came = self.wait_for_whole(from, length, most.saturating_add(HEAD))?;
         Ok(Some(if came { Ok(&self.take(length)[HEAD..]) } else { Err(Error::HostMemory) }))
     }
 
