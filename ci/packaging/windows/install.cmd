@@ -7,7 +7,7 @@ set "data=%ProgramData%\Strongroom"
 set "wide=%SystemRoot%\System32\strongroom-ksp.dll"
 set "narrow=%SystemRoot%\SysWOW64\strongroom-ksp.dll"
 rem A 32-bit prompt takes SysWOW64 for System32.
-if defined PROCESSOR_ARCHITEW6432 echo Run this in a 64-bit prompt. & exit /b 1
+if defined PROCESSOR_ARCHITEW6432 goto failed
 if /i "%~1"=="remove" goto remove
 
 rem Any user may make a folder in ProgramData, and its configuration would say where passwords go.
@@ -18,21 +18,29 @@ exit /b 1
 
 :folders
 rem Only an administrator can make the first one.
-if not exist "%programs%" mkdir "%programs%" || goto failed
-mkdir "%data%" || goto failed
+if not exist "%programs%" mkdir "%programs%"
+if not exist "%programs%" goto failed
+mkdir "%data%"
+if errorlevel 1 goto failed
 rem The system and administrators, by numbers: their names depend on the language.
-icacls "%data%" /inheritance:r /grant:r *S-1-5-18:(OI)(CI)F *S-1-5-32-544:(OI)(CI)F >nul || goto failed
+icacls "%data%" /inheritance:r /grant:r *S-1-5-18:(OI)(CI)F *S-1-5-32-544:(OI)(CI)F >nul
+if errorlevel 1 goto failed
 
 :files
-copy /y "%~dp0strongroom.exe" "%programs%" >nul || goto failed
-call :replace "%~dp0x64\strongroom-ksp.dll" "%wide%" || goto failed
-call :replace "%~dp0x86\strongroom-ksp.dll" "%narrow%" || goto failed
-"%programs%\strongroom.exe" windows register || goto failed
+copy /y "%~dp0strongroom.exe" "%programs%" >nul
+if errorlevel 1 goto failed
+call :replace "%~dp0x64\strongroom-ksp.dll" "%wide%"
+if errorlevel 1 goto failed
+call :replace "%~dp0x86\strongroom-ksp.dll" "%narrow%"
+if errorlevel 1 goto failed
+"%programs%\strongroom.exe" windows register
+if errorlevel 1 goto failed
 echo Next: "%programs%\strongroom.exe" enroll LINE
 exit /b 0
 
 :replace
-call :take_away "%~2" || exit /b 1
+call :take_away "%~2"
+if errorlevel 1 exit /b 1
 copy /y "%~1" "%~2" >nul
 exit /b %errorlevel%
 
@@ -44,12 +52,15 @@ if exist "%~1" exit /b 1
 exit /b 0
 
 :remove
-"%programs%\strongroom.exe" windows unregister || exit /b 1
-call :take_away "%wide%" || exit /b 1
-call :take_away "%narrow%" || exit /b 1
+"%programs%\strongroom.exe" windows unregister
+if errorlevel 1 exit /b 1
+call :take_away "%wide%"
+if errorlevel 1 exit /b 1
+call :take_away "%narrow%"
+if errorlevel 1 exit /b 1
 del "%programs%\strongroom.exe"
 exit /b 0
 
 :failed
-echo Strongroom is not installed. Is this an administrator's prompt?
+echo Strongroom is not installed. Is this an administrator's 64-bit prompt?
 exit /b 1
