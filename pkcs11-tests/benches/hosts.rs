@@ -28,9 +28,9 @@ const PROGRAMS: usize = 20;
 #[derive(Clone, Copy)]
 struct Effort {
     rounds: usize,
-    /// Of one side in a round.
+    /// How long each side of a ratio runs in a round.
     time: Duration,
-    /// Of each kind.
+    /// How often a host is killed, and how often one is stopped.
     deaths: usize,
 }
 

@@ -189,7 +189,7 @@ fn clients_learn_of_new_and_removed_hosts_and_hosts_of_revoked_clients() {
     answer(&cluster.services[if home == A { B } else { A }].config, &["serve", "revoke", "web2"]);
     soon("its connection ends", || cluster.services[home].connections().is_empty().then_some(()));
 
-    // Whoever took the host over keeps it from hearing of its removal. The client's login outlives the new epoch.
+    // Host B was taken over, and does not hear of its removal. The client's login outlives the new epoch.
     let (module, session, _) = cluster.program(&client);
     let key = pair(&module, session, "site").expect("a pair");
     cluster.hosts.all_the_same();

@@ -68,7 +68,7 @@ impl RemoteSlot {
         self.service.iter().map(Address::to_string).collect::<Vec<_>>().join(", ")
     }
 
-    /// The same slot at one of its addresses.
+    /// A copy of this slot that has only this address.
     pub fn only_at(&self, address: &Address) -> RemoteSlot {
         RemoteSlot { service: vec![address.clone()], ..self.clone() }
     }

@@ -15,7 +15,7 @@ pub const STATUS: u8 = 0xff;
 
 /// How long nothing may come in a call before the service is asked.
 const SILENCE: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 10 });
-/// The same for a host, which may die without a word.
+/// A host may be silent for so long before it is asked for a sign of life. It may die without closing its connections.
 const SILENCE_OF_HOST: Duration = Duration::from_millis(400);
 /// How long a service has for the answer.
 pub const ANSWER: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 20 });
