@@ -4,7 +4,7 @@
 use cryptoki_sys::*;
 use pkcs11_tests::clock::under_clock;
 use pkcs11_tests::forked::Child;
-use pkcs11_tests::keys::{bytes, number, sign, yes};
+use pkcs11_tests::keys::{bytes, number, set, sign, yes};
 use pkcs11_tests::network::{Host, Tap, answer, enroll, invite, program, refusal, soon, strongroom};
 use pkcs11_tests::params::mechanism;
 use pkcs11_tests::{Module, PIN, RW, SO_PIN, call, cheap_config, check, make_user};
@@ -375,6 +375,25 @@ fn threads_are_spread_and_all_see_the_session_objects() {
     at_all_hosts(&site, &module, |session| assert_eq!(sign(&module, session, key), CKR_OK));
     check(call!(module, C_Finalize, null_mut())).expect("C_Finalize");
     soon("its connections end", || site.hosts.iter().all(|host| host.connections().is_empty()));
+}
+
+/// The change goes to any host, and the use to the one with the session key.
+#[test]
+fn what_a_call_changed_at_one_host_the_next_call_sees_at_another() {
+    const SUSPENDED: CK_ATTRIBUTE_TYPE = CKA_VENDOR_DEFINED | 0x5352_0010;
+    let site = Site::new(2);
+    let (module, first, _) = signer(&site.enroll("web1", &[]));
+    let in_memory = module.aes_for(first, &[CKA_ENCRYPT]);
+    at_all_hosts(&site, &module, |session| {
+        let made = [yes(CKA_TOKEN), number(CKA_VALUE_LEN, 32), yes(CKA_WRAP)];
+        let key = module.generate(session, CKM_AES_KEY_GEN, &made).expect("a key");
+        let wrap = || module.wrap(session, mechanism(CKM_AES_KEY_WRAP_KWP), key, in_memory).err();
+        assert_eq!(wrap(), None);
+        assert_eq!(set(&module, session, key, SUSPENDED, &[1]), CKR_OK);
+        assert_eq!(wrap(), Some(CKR_KEY_FUNCTION_NOT_PERMITTED));
+        assert_eq!(set(&module, session, key, SUSPENDED, &[0]), CKR_OK);
+        assert_eq!(wrap(), None);
+    });
 }
 
 #[test]

@@ -49,7 +49,7 @@ mod tests;
 
 pub use bulk_read::unless_altered;
 pub use busy::{briefly, users_of};
-pub use change::Change;
+pub use change::{Change, Done};
 pub use connection::{GATE, expecting_full_disk, io as file_error};
 pub use draft::sync_folder;
 pub use log::{Line, Log};

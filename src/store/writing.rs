@@ -5,7 +5,7 @@
 //! thread returns only after this commit. So no change is seen by others, or reported as done, before it is on disk.
 
 use super::connection::{self, GATE, sql};
-use super::{Change, Commit, Header, NO_TRACES, OTHERS, OURS, READERS, Store, Sum, busy, change};
+use super::{Change, Commit, NO_TRACES, OTHERS, OURS, READERS, Store, Sum, busy, change};
 use crate::error::{Error, Result};
 use crate::lock::{MutexGuard, locked};
 use rusqlite::Connection;
@@ -168,13 +168,12 @@ impl Store {
         self.write_as(Commit::Durable, work).map(|(result, _)| result)
     }
 
-    /// As `write`, with a commit of either kind. Also gives the headers of the records that the other members of a
-    /// cluster must get.
+    /// As `write`, with a commit of either kind. Also tells what the change did.
     pub fn write_as<T>(
         &self,
         commit: Commit,
         work: impl FnOnce(&mut Change<'_>) -> Result<T>,
-    ) -> Result<(T, Vec<Header>)> {
+    ) -> Result<(T, change::Done)> {
         if self.read_only() {
             return Err(Error::TokenWriteProtected);
         }
@@ -186,7 +185,7 @@ impl Store {
             Commit::Durable => self.change_together(work)?,
             Commit::InOrder => self.change_in_order(work)?,
         };
-        Ok((changed.result, changed.done.pending))
+        Ok((changed.result, changed.done))
     }
 
     fn change_together<T>(

@@ -4,7 +4,7 @@
 use super::Token;
 use super::cluster::majority::pause;
 use crate::error::{Error, Result};
-use crate::store::{Header, Id, Kind, ReadRecords, Store};
+use crate::store::{Done, Header, Id, Kind, ReadRecords, RecordRow, Store};
 use std::cell::RefCell;
 use std::mem::ManuallyDrop;
 use std::time::Instant;
@@ -12,6 +12,9 @@ use strongroom_client::protocol::{CATCHING_UP, MOST_MARKS};
 
 /// The bytes of a mark: a record's id, and then what decides which of two versions stays, the weightiest first.
 pub const MARK: usize = 16 + 4 + 1 + 4 + 8;
+
+/// The mark of any change outside a cluster. Another service with the same file has that change, and only needs to look.
+const IN_THE_FILE: [u8; MARK] = [0; MARK];
 
 thread_local! {
     /// The marks of what this thread changes, while somebody wants them. Without a destructor: other libraries may still call
@@ -26,7 +29,7 @@ pub fn mark(header: &Header) -> Vec<u8> {
     [&header.id.0[..], &returns, &[is_gone.into()], &strictness, &header.version.to_be_bytes()].concat()
 }
 
-/// Runs `work`, and returns the marks of the last records that it changed for the other members of a cluster.
+/// Runs `work`, and returns the marks of the last records that it changed.
 pub fn of_changes<T>(work: impl FnOnce() -> T) -> (T, Vec<u8>) {
     MARKS.with_borrow_mut(|marks| **marks = Some(Vec::new()));
     let done = work();
@@ -35,10 +38,12 @@ pub fn of_changes<T>(work: impl FnOnce() -> T) -> (T, Vec<u8>) {
     (done, marks)
 }
 
-/// This thread changed these records.
-pub(super) fn note(changed: &[Header]) {
-    MARKS.with_borrow_mut(|marks| {
-        marks.iter_mut().for_each(|marks| marks.extend(changed.iter().flat_map(mark)))
+/// This thread made this change.
+pub(super) fn note(done: &Done) {
+    MARKS.with_borrow_mut(|marks| match &mut **marks {
+        Some(marks) if done.changed_alone => marks.extend(IN_THE_FILE),
+        Some(marks) => marks.extend(done.pending.iter().flat_map(mark)),
+        None => {}
     });
 }
 
@@ -47,7 +52,8 @@ impl Token {
     pub fn catch_up(&self, marks: &[u8]) -> Result<()> {
         let has = |store: &Store, wanted: &[u8; MARK]| {
             let id = Id(wanted.first_chunk().copied().unwrap_or_default());
-            Ok(store.whole(id)?.is_some_and(|row| mark(&row.record.header)[..] >= wanted[..]))
+            let is_new_enough = |row: RecordRow| mark(&row.record.header)[..] >= wanted[..];
+            Ok(*wanted == IN_THE_FILE || store.whole(id)?.is_some_and(is_new_enough))
         };
         self.wait_for(marks.as_chunks().0, has)
     }

@@ -108,18 +108,18 @@ impl Token {
             }
             Ok(result)
         });
-        if let Ok((_, outgoing)) = &result
-            && !outgoing.is_empty()
-        {
-            marks::note(outgoing);
-            sync_lock::ring(&self.config.path);
+        if let Ok((_, done)) = &result {
+            marks::note(done);
+            if !done.pending.is_empty() {
+                sync_lock::ring(&self.config.path);
+            }
         }
         match (&result, &self.config.audit_syslog) {
             (Err(_), _) => self.repeats.write().add(repeats),
             (Ok(_), Some(socket)) if !lines.is_empty() => syslog::send(socket, &lines),
             _ => {}
         }
-        result
+        result.map(|(result, done)| (result, done.pending))
     }
 }
 
