@@ -12,14 +12,13 @@ mod place;
 mod service;
 #[cfg(test)]
 mod tests;
-mod text;
 
 pub use allow::{Allowed, Switch};
 pub use kms::{KmsAllowed, KmsConfig, KmsUser, may_use};
 pub use place::{base, distrust_environment, variable};
 pub use service::{ClientConfig, ServiceConfig};
+pub use strongroom_client::text::{read_small, text};
 pub use strongroom_client::{Address, RemoteSlot};
-pub use text::{read_small, text};
 
 use crate::complaint::complain;
 use crate::error::{Error, Result};

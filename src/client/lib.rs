@@ -18,7 +18,7 @@
 //! | `calls`, `journal`, `numbers`, `tries` | which calls may be made again, and how |
 //! | `command` | the protocol of the command `strongroom`, with its connection |
 //! | `windows/` | what is different there |
-//! | `error`, `lock`, `descriptors` | error codes, the order of locks, open sockets. They are here because both ends need them |
+//! | `error`, `lock`, `descriptors`, `text` | error codes, the order of locks, open sockets, text files. They are here because both ends need them |
 #![forbid(unsafe_code)]
 
 mod address;
@@ -40,6 +40,7 @@ pub mod protocol;
 #[cfg_attr(windows, path = "windows/socket.rs")]
 pub mod socket;
 pub mod stream;
+pub mod text;
 pub mod tls;
 #[cfg_attr(windows, path = "windows/waiting.rs")]
 mod waiting;

@@ -3,7 +3,7 @@
 use crate::{Result, system};
 use serde::Deserialize;
 use std::path::{Path, PathBuf};
-use strongroom_client::{Address, RemoteSlot, place};
+use strongroom_client::{Address, RemoteSlot, place, text};
 use windows_sys::Win32::Foundation::NTE_DEVICE_NOT_FOUND;
 
 /// The name of the password in the credential store.
@@ -57,12 +57,8 @@ fn slot(file: &Path) -> std::result::Result<RemoteSlot, String> {
 
 /// A file as Notepad or PowerShell saves it.
 fn text(file: &Path) -> std::result::Result<String, String> {
-    let bytes = std::fs::read(file).map_err(|error| error.to_string())?;
-    let text = match bytes.strip_prefix(b"\xff\xfe") {
-        Some(units) => utf_16(units),
-        None => String::from_utf8(bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&bytes).to_vec()).ok(),
-    };
-    text.ok_or_else(|| "it is no text".into())
+    let bytes = text::read_small(file).map_err(|error| error.to_string())?;
+    text::text(&bytes).map_err(|line| format!("line {line} is no text"))
 }
 
 /// Without the zero at its end.
