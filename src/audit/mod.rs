@@ -27,10 +27,11 @@ use std::sync::OnceLock;
 use std::time::SystemTime;
 
 macro_rules! events {
-    ($($(#[$says:meta])* $event:ident = $name:literal,)*) => {
-        /// The events. In brackets: the event's name in AWS CloudHSM's audit log, if it has one there.
+    ($($(#[doc = $says:literal])* $event:ident = $name:literal,)*) => {
+        /// The events. Their comments are the help of `strongroom audit list`. In brackets: the event's name in AWS
+        /// CloudHSM's audit log, if it has one there.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-        pub enum Event { $($(#[$says])* $event,)* }
+        pub enum Event { $($(#[doc = $says])* $event,)* }
 
         impl Event {
             pub const ALL: &[Event] = &[$(Event::$event,)*];
@@ -38,6 +39,11 @@ macro_rules! events {
             /// The name in lines of the log and in commands.
             pub const fn name(self) -> &'static str {
                 match self { $(Event::$event => $name,)* }
+            }
+
+            /// What happened, in words for people.
+            pub fn meaning(self) -> &'static str {
+                match self { $(Event::$event => concat!($($says),*).trim_start(),)* }
             }
         }
     };
@@ -49,9 +55,11 @@ events! {
     TokenInitialized = "token-initialized",
     /// This host got a new identity (AU): the file was restored or cloned.
     ApplianceMade = "appliance-made",
-    /// The first login of a user in a process (CN_LOGIN).
+    /// The first right password of a user in a process (CN_LOGIN).
     Login = "login",
-    /// A wrong name or password, or a login of a locked user (CN_LOGIN). The entry has the name as it was typed.
+    /// A wrong name or password, or a login of a locked user (CN_LOGIN). The entry has the name as it was typed;
+    /// `counted` is false if the PIN began with an unknown name. Of many such names there is one entry a second, and `more`
+    /// counts the others.
     LoginFailed = "login-failed",
     /// A user was locked, after too many wrong passwords or by an officer.
     Locked = "locked",
@@ -61,18 +69,18 @@ events! {
     LoginsRepeated = "logins-repeated",
     /// A new user or officer (CN_CREATE_USER, CN_CREATE_CO).
     UserCreated = "user-created",
-    /// A user or officer was deleted (CN_DELETE_USER).
+    /// A user or officer was deleted (CN_DELETE_USER), and `objects` were destroyed with them.
     UserDeleted = "user-deleted",
     /// A user got another name.
     UserRenamed = "user-renamed",
-    /// A user changed their own password (CN_CHANGE_PSWD).
+    /// A user changed their own password (CN_CHANGE_PSWD). With `keys=renewed` they got new keys.
     PasswordChanged = "password-changed",
     /// Data keys that another host had encrypted for a user's earlier keys were encrypted for the present ones.
     KeysGathered = "keys-gathered",
     /// A user's public key was not that of their private one: somebody with the seal key had put another in its place. It
-    /// was put right.
+    /// was put right, and nothing was encrypted for the false one.
     KeysAltered = "keys-altered",
-    /// An officer gave a user a new password (CN_CHANGE_PSWD).
+    /// An officer gave a user a new password (CN_CHANGE_PSWD), which destroyed `objects`.
     PasswordReset = "password-reset",
     /// An officer ended a user's lock. The password stays.
     Unlocked = "unlocked",
@@ -90,7 +98,7 @@ events! {
     SealRemoved = "seal-removed",
     /// The key or passphrase that the configuration names was replaced by a new one.
     SealRotated = "seal-rotated",
-    /// C_CreateObject (CN_CREATE_OBJECT).
+    /// C_CreateObject, or an import (CN_CREATE_OBJECT).
     Create = "create",
     /// C_GenerateKey (CN_GENERATE_KEY).
     Generate = "generate",
@@ -122,7 +130,8 @@ events! {
     Wrap = "wrap",
     /// C_DestroyObject (CN_TOMBSTONE_OBJECT).
     Destroy = "destroy",
-    /// A cryptographic operation with a key that asks for it (CKA_STRONGROOM_AUDIT_USE).
+    /// A cryptographic operation with a key that asks for it (CKA_STRONGROOM_AUDIT_USE). For AWS KMS the entry has
+    /// `kms_request` and `kms_principal`, as CloudTrail has.
     Use = "use",
     /// The token became the first member of a cluster.
     ClusterFounded = "cluster-founded",
@@ -156,7 +165,7 @@ events! {
     Overruled = "overruled",
     /// A backup was made. The entry has its file, its recipients, and the end of the log inside.
     Backup = "backup",
-    /// Everything, a user or an object was restored from a backup.
+    /// Everything, a user or an object was restored from a backup. The entry has the end of the log inside.
     Restore = "restore",
     /// A schedule for backups was set or ended. The entry has its interval, folder and recipients.
     BackupSchedule = "backup-schedule",
@@ -166,7 +175,7 @@ events! {
     BackupPruned = "backup-pruned",
     /// Old entries, which an export contains, were removed. The entry has the number of the last one.
     AuditPruned = "audit-pruned",
-    /// The configuration loosens other rules against attacks than before. The entry has those that it loosens now.
+    /// `[slot.allow]` or `approved_only` changed since the last login. The entry has the rules that are loosened now.
     RulesChanged = "rules-changed",
     /// The token signed everything before this entry.
     Checkpoint = "checkpoint",

@@ -4,6 +4,7 @@
 use crate::context::{self, Context, unusable};
 use crate::output::{Answer, Failure, Outcome, notice, tell};
 use crate::{Run, pem};
+use clap::builder::PossibleValue;
 use serde::Serialize;
 use serde_json::json;
 use std::collections::{BTreeSet, VecDeque};
@@ -20,13 +21,17 @@ use strongroom::token::{Access, Filter, Named, Token};
 /// How often `follow` looks for new entries.
 const LOOK: Duration = Duration::from_millis(250);
 
+fn events() -> Vec<PossibleValue> {
+    Event::ALL.iter().map(|event| PossibleValue::new(event.name()).help(event.meaning())).collect()
+}
+
 #[derive(clap::Args)]
 pub struct Wanted {
     /// Not before: 2026-11-28, 2026-11-28T02:00:00Z, or how long ago: 30min, 12h, 7d.
     #[arg(long)]
     since: Option<String>,
-    /// Only this event, such as login, generate-pair or wrap.
-    #[arg(long, value_parser = Event::ALL.iter().map(|event| event.name()).collect::<Vec<_>>())]
+    /// Only this event. The names with CN_ are those of AWS CloudHSM.
+    #[arg(long, value_parser = events())]
     event: Option<String>,
     /// Only entries about this user, under all former names: what the user did, and what was done to the user.
     #[arg(long, value_name = "NAME")]
