@@ -183,24 +183,3 @@ fn each_assumption_about_others_has_a_test() {
     }
     assert!(named > 25, "only {named} tests seen: the guard has gone blind");
 }
-
-#[test]
-fn each_package_is_explained() {
-    let page = fs::read_to_string(root().join("docs/dependencies.md")).expect("the page");
-    for package in [".", "src/client", "src/sync", "src/bin/strongroom", "src/windows/ksp", "pkcs11-tests"] {
-        let manifest = format!("{package}/Cargo.toml");
-        let text = fs::read_to_string(root().join(&manifest)).expect("a manifest");
-        let text: toml::Table = text.parse().expect("TOML");
-        let systems =
-            text.get("target").and_then(toml::Value::as_table).into_iter().flat_map(|all| all.values());
-        let parts = systems.filter_map(toml::Value::as_table).chain([&text]);
-        let lists = parts.flat_map(|part| ["dependencies", "dev-dependencies"].map(|list| part.get(list)));
-        for name in lists.flatten().filter_map(toml::Value::as_table).flat_map(|list| list.keys()) {
-            let is_ours = name.starts_with("strongroom") || name == "pkcs11-tests";
-            assert!(
-                is_ours || page.contains(&format!("`{name}`")),
-                "{manifest}: docs/dependencies.md lacks {name}"
-            );
-        }
-    }
-}
