@@ -1,4 +1,8 @@
 # What goes wrong for every client alike: read by lib.sh. Each case puts things right again at its end.
+# The mishaps: a wrong PIN, a locked user, no token, a read-only store, and token files that are moved away and come back while the
+# program runs. It must end by itself, within a minute and not by a signal. Programs that serve must serve again.
+# libp11 before 0.4.14 waits for ever when C_OpenSession fails, so no script forks or signs for the first time while the token is
+# away.
 owner=() # how a program is run as the person who owns the token, if that is not who runs the script
 
 wrong_pins() { # wrong_pins COUNT: given by pkcs11-tool

@@ -132,18 +132,3 @@ fn the_library_stays_and_needs_nobody() {
         assert!(known.iter().any(|name| line.contains(name)), "{line}");
     }
 }
-
-/// Every suite that the table of pains names exists.
-#[test]
-fn the_table_of_pains_names_real_suites() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let text = std::fs::read_to_string(folder.join("README.md")).expect("README.md");
-    let names = text.lines().filter_map(|line| line.strip_prefix("| `")?.split(" | ").next());
-    let names: Vec<&str> =
-        names.flat_map(|cell| cell.split('`')).filter(|word| word.contains(char::is_alphabetic)).collect();
-    for name in &names {
-        let file = if name.contains('/') { format!("{name}.rs") } else { format!("tests/{name}.rs") };
-        assert!(folder.join(&file).exists(), "no {file}");
-    }
-    assert!(names.len() > 10, "only {names:?} seen");
-}

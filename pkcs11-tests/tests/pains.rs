@@ -1,5 +1,5 @@
 //! Problems that users have with other tokens, one named test each: objects, keys and parameters. `pains_logins.rs`
-//! has logins, slots and initialisation. `pkcs11-tests/README.md` has the other suites.
+//! has logins, slots and initialisation.
 
 use cryptoki_sys::*;
 use pkcs11_tests::forked::Child;

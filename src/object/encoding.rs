@@ -1,5 +1,15 @@
 //! The stored form of an object: count (u32), then for each attribute its type (u64), the shape
 //! (u8), a length (u32) and the bytes; all little-endian, independent of the size of CK_ULONG.
+//!
+//! | shape | value |
+//! |---|---|
+//! | 1, 2 | true or false as one byte; a number u64 |
+//! | 3, 4 | bytes; secret bytes |
+//! | 5 | a date: 8 digits, or nothing |
+//! | 6 | mechanisms, each u64 |
+//! | 7 | attributes in this same form. A list of other things has its entries numbered from 0 |
+//!
+//! CKA_UNIQUE_ID is the record's id. In a public object, CKA_STRONGROOM_OWNER is the id of the user who made it.
 
 use super::{AttributeType, Object, Template, Value};
 use crate::crypto::Secret;

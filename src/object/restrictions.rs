@@ -322,7 +322,8 @@ impl Restrictions {
 
     /// The stored form. Form 1 (1 byte), the number of authors (4), then for each its id (16) and last number (8). Then
     /// for each statement the attribute (8), user (16), version (16), author (16), number (8), the length (1) and bytes
-    /// of the value, and the number (4) and ids (16) of the versions that are excepted.
+    /// of the value, and the number (4) and ids (16) of the versions that are excepted. A value is 1 or 0, a day, or what
+    /// [`Restrictions::put_in_place`] writes.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = vec![1];
         out.extend_from_slice(&(self.heard.len() as u32).to_le_bytes());

@@ -1,6 +1,15 @@
 //! Saves running operations as bytes and restores them: C_GetOperationState and C_SetOperationState (PKCS#11 3.2
 //! §5.6). Operations that implement [`Resumable`] can be saved: digests, HMAC, CMAC, and signatures by mechanisms
-//! that hash first. All others are `StateUnsaveable`; docs/decisions.md says why.
+//! that hash first. All others are `StateUnsaveable`:
+//!
+//! | operation | why |
+//! |---|---|
+//! | ECDSA, EdDSA and RSA without a hash, GMAC | they take their data as a whole, so the state would be all of the data |
+//! | BLAKE2b, pure ML-DSA and its prehashes with SHAKE | the libraries do not give these states out |
+//! | ciphers | a state that is restored twice encrypts two messages with one key stream |
+//! | CMAC of triple DES, signatures with recovery, messages | not implemented |
+//! | a signature beside a verification | C_SetOperationState takes one key for both |
+//! | everything under a key with CKA_ALWAYS_AUTHENTICATE | one password is for one use. OpenSSL's provider then goes on with the original |
 //!
 //! A state is encrypted and authenticated under a random key of this process: the state of a MAC reveals something
 //! about its key, and nobody may alter or invent a state. It is bound to its slot and to the time between

@@ -1,4 +1,7 @@
 //! One connection to the file: its settings, its log, SQLite's errors as ours.
+//!
+//! The file is not mapped into memory: an error of the disk would end the program by a signal. All connections are closed before
+//! a fork, because a child would rely on locks that the kernel never gave it. `vfork` and `posix_spawn` do not pay for that.
 
 use super::{READERS, busy, vfs};
 use crate::error::{Error, Result};

@@ -1,7 +1,7 @@
 //! The numbered formats of the file: the tables of a new file, and the migrations from one format to the next.
 //!
 //! A file of an earlier format is read as it is, and migrated at its first write. To change the format, add the next
-//! migration to [`MIGRATIONS`] and a new table's name to [`TABLES`], and write down in docs/file-format.md what is new.
+//! migration to [`MIGRATIONS`] and a new table's name to [`TABLES`], and say in docs/file-format.md what is new.
 
 use super::connection::sql;
 use crate::error::{Error, Result};

@@ -1,4 +1,6 @@
 //! Finding records: one by kind and id, many by the blind index.
+//!
+//! A search opens no record. So a damaged object is listed, too, and reports its damage when a program uses it.
 
 use super::connection::sql;
 use super::record::{HEADER, header};

@@ -1,4 +1,7 @@
 //! What a host reads when it connects: what changed since it was connected last, or everything if it cannot know that.
+//!
+//! A host sends again whatever etcd lost. But an etcd without any member of the token is a wrong cluster until `cluster resync`.
+//! Otherwise the host would go on alone there, and take that for a majority.
 
 use super::engine::{Engine, Seen};
 use super::etcd::{Header, KeyValue};

@@ -1,5 +1,9 @@
 //! Applies the records of other members to this host's file (`send` is for the other direction). Before a value touches
 //! the file, it is decrypted, its signature is checked, and its key in etcd is compared with its content.
+//!
+//! The host writes its own version over a value that was altered, moved or invented, that is of an epoch that is over, or that a
+//! removed member signed. It skips what it cannot judge yet: values of an unknown signer, of an epoch whose secret it lacks, or of
+//! a later form. When that may have changed, it reads everything again.
 
 use super::engine::Seen;
 use super::etcd::KeyValue;

@@ -352,6 +352,9 @@ tables! {
 }
 
 /// The table of a class that holds no keys.
+///
+/// There is no CKO_HW_FEATURE, because the clock is the host's, and no CKO_MECHANISM, because no parameter set is missing.
+/// CKO_DOMAIN_PARAMETERS and CKO_OTP_KEY belong to mechanisms that are not there.
 pub(super) fn of_class(class: u64) -> Option<&'static Table> {
     match class {
         CKO_DATA => Some(&DATA_OBJECT),

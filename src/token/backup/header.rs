@@ -2,6 +2,8 @@
 //!
 //! The file has a magic line, the length of the header (u32 LE), the header as JSON, then the stream. The header's hash
 //! binds all of it to the stream.
+//!
+//! Age's format would not do: it has no place for facts that anybody can read, nor for a passphrase beside other recipients.
 
 use super::recipients::{MOST_SLOTS, Secrets, Slot};
 use super::stream::{CHECKSUM, Opener};

@@ -18,6 +18,7 @@ use crate::token::{Access, Token};
 use std::collections::BTreeMap;
 
 const INFO: &[u8] = b"strongroom cluster epoch";
+/// An epoch's record has this byte and the epoch's number (u32 LE), then for each member its id and the secret by HPKE.
 const FORM: u8 = 1;
 /// A row of this file about the member that was removed last on this host: the epoch at that time (u32 LE), its id, its
 /// name.

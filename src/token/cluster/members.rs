@@ -22,7 +22,9 @@ use std::collections::BTreeMap;
 
 /// Fields of a member's record.
 const NAME: u64 = 1;
+/// The Ed25519 public key. The record's id is the first 16 bytes of its SHA-256.
 const SIGNS: u64 = 30;
+/// The X25519 public key, for the secrets of new epochs.
 const RECEIVES: u64 = 31;
 
 const WELCOME: &[u8] = b"strongroom cluster welcome 2";

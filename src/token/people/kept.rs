@@ -2,7 +2,7 @@
 //!
 //! The program gets a secret, and the user's keys lie encrypted under it in a file beside the token. Neither is worth anything
 //! alone. The file is of no use after a restart of the machine, which ends every program. The secret is only in memory, so it
-//! is gone then.
+//! is gone then. The file is not at the program, so that an officer can end the login by removing it.
 //!
 //! A service removes the file when its program logs out or ends. After the service itself ended, nobody knows whether other
 //! processes have the secret, such as a web server's next workers. Such a file stays until the machine is restarted.
@@ -21,7 +21,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// What a file begins with, in clear: the machine's boot, the user, and when they logged in.
+/// What a file begins with, in clear: the machine's boot, the user, and when they logged in (seconds since 1970, big-endian).
+/// The user's keys follow, encrypted as in their record.
 const HEAD: usize = 16 + 16 + 8;
 
 /// Names the time until the machine is restarted.

@@ -157,6 +157,7 @@ impl EarlierKeys {
     }
 }
 
+/// Fields of unlinked keys.
 const PUBLIC: u64 = 1;
 const SALT: u64 = 2;
 const MEMORY_KIB: u64 = 3;

@@ -1,4 +1,6 @@
 //! The record of a user. Its fields are numbered, and encoded in the same form as an object's attributes.
+//!
+//! Users and the token's own record share their numbers. 19, 21, 29 and all from 31 on are free.
 
 use crate::crypto::Secret;
 use crate::error::{Error, Result};
@@ -11,16 +13,21 @@ use crate::token::records::resets::{self, Former, Part, Request, ResetKeyId, Sha
 use crate::token::records::user_keys::{Stretch, UserKeys};
 
 const NAME: u64 = 1;
+/// 0 for an officer, 1 for a user.
 const ROLE: u64 = 2;
+/// Of Argon2id, with the next two.
 const SALT: u64 = 3;
 const MEMORY_KIB: u64 = 4;
 const PASSES: u64 = 5;
-/// The user keys, encrypted under the key that follows from the password (KEK).
+/// The user keys under the key that follows from the password (KEK): nonce 12, then AES-256-GCM of the user's own key 32 and
+/// their X25519 private key 32. Associated data: "user keys".
 const KEYS: u64 = 6;
+/// The X25519 public key.
 const PUBLIC: u64 = 7;
-/// The user keys, encrypted under the reset key. Empty for officers.
+/// The user keys under the reset key: as [`KEYS`] with "user keys for reset" (92 bytes), or by HPKE (112 bytes). Empty for
+/// officers, and with policy `destroys`.
 const KEYS_FOR_RESET: u64 = 8;
-/// An officer's copy of the reset key.
+/// An officer's copy of the reset key of policy `keeps`, by HPKE.
 const RESET_KEY: u64 = 9;
 const FAILURES: u64 = 10;
 /// Counts new passwords, so that nothing that was proved with an earlier one counts for the present one.
@@ -42,14 +49,14 @@ const EARLIER: u64 = 24;
 const ASTRAY: u64 = 25;
 /// Which reset key of the token (policy `keeps`) fields 8 and 9 belong to. Absent for the first one.
 const RESET_WHICH: u64 = 26;
-/// Earlier reset keys that an officer received. Absent for none.
+/// Up to 16 earlier reset keys that an officer received, each as fields 26 and 9. Absent for none.
 const FORMER_RESET_KEYS: u64 = 28;
 
 /// The number of failures of a user whom an officer locked. No number of wrong passwords reaches it.
 const BARRED: u32 = u32::MAX;
 
 /// How much a user's own new keys raise the strictness of the record. All passwords that officers may give this user on
-/// other hosts meanwhile raise it by less.
+/// other hosts meanwhile raise it by less: each new password and unlocking by 2, and a lock by 1 while it lasts.
 const RENEWED: u32 = 1 << 10;
 
 /// A user record, opened.

@@ -1,5 +1,5 @@
 //! The reset key R of policy `keeps`. Users' keys lie under it, and each officer can open it, so a forgotten password
-//! costs no keys.
+//! costs no keys. Officers' own keys lie under no reset key: otherwise a deleted officer could open the next one.
 //!
 //! Each deletion of an officer brings a new reset key. Hosts that are cut off from each other may each make one, or
 //! write a user's record meanwhile. So each record says which reset key it belongs to, and officers keep the earlier

@@ -12,7 +12,16 @@
 //!
 //! The coarse grid turns uses on in groups: 2 s of processor time without optimisation. The fine one has each use
 //! alone, each pair, one use of each group, and whole groups: 45 s. More uses at once can add nothing as long as each
-//! rule asks only whether a key has, or gets, any use of a group. `docs/reference/attacks.md` says what is left out.
+//! rule asks only whether a key has, or gets, any use of a group.
+//!
+//! The search leaves out what can let nothing in:
+//!
+//! * KEMs. Their keys neither wrap nor derive, and a test fails if that changes.
+//! * Users who share a key may do less with it than its owner. A test calls each derivation and fails if one copies its base key.
+//! * CKA_WRAP_TEMPLATE only refuses keys that would otherwise leave.
+//! * Other lists in CKA_ALLOWED_MECHANISMS than none, and HKDF alone. A list never changes, and the rules ask only whether it has a
+//!   mechanism that reveals what is derived.
+//! * Other lengths of derived keys than one that breaks each rule about lengths.
 
 mod answers;
 mod facts;
