@@ -266,8 +266,8 @@ fn a_tag_that_is_guessed() {
     });
 }
 
-/// Clulow 2003, key conjuring: any bytes unwrap as a key, and so does a piece of a wrapped key. Authenticated
-/// mechanisms accept neither.
+/// Key conjuring (Bond and Anderson 2001; Clulow 2003): any bytes unwrap as a key, and so does a piece of a wrapped key.
+/// Authenticated mechanisms accept neither.
 #[test]
 fn keys_out_of_nothing_and_out_of_pieces() {
     let cbc = || mechanism(CKM_AES_CBC);

@@ -183,7 +183,7 @@ commands! {
     Mechanism(mechanism::Command),
     /// Check the installation, its files and its programs, and say what is wrong.
     Doctor(doctor::Doctor),
-    /// Measure how much this token does in a second.
+    /// Measure how much this token does in a second, with keys that it makes and destroys.
     Bench(bench::Bench) if unix,
     /// Explain a PKCS#11 error, and what to do about it.
     Explain(explain::Explain),

@@ -5,6 +5,8 @@
 //! (`object/restrictions.rs`), which every host opens and joins. The key is seen as this record says. The record stays
 //! when the key is destroyed, so a key that comes back from a backup is as restricted as before.
 //!
+//! Its body is the id of the key's first version, and then [`Restrictions::encode`].
+//!
 //! Builds before this one carry these records along, and go by the key's own attributes.
 
 use crate::error::{Error, Result};

@@ -1,4 +1,6 @@
 //! The token's own record: its label, its reset policy, and the numbers of its further fields.
+//!
+//! Field 20 is in `user.rs`, 22 and 27 are in `resets.rs`, and 30 is in `backup/schedule.rs`.
 
 use crate::config::ResetPolicy;
 use crate::error::{Error, Result};
