@@ -14,7 +14,7 @@ use crate::context::Context;
 use crate::mechanism::named;
 use crate::output::{Answer, Failure, Outcome, reasons};
 use crate::parameters::Parameters;
-use choice::{KeyChoice, classes};
+use choice::KeyChoice;
 use cryptoki_sys::*;
 pub use data::Source;
 use data::{Data, file, from_base64};
@@ -130,7 +130,7 @@ impl Work {
 
     /// Finds the key. Public keys are everybody's: verifying needs no login.
     fn key(&self, context: &mut Context, purpose: Purpose) -> Result<Found, Failure> {
-        let find = |session: &Session| self.key.find(session, &classes(purpose));
+        let find = |session: &Session| self.key.find(session, purpose);
         if purpose == Purpose::Verify {
             return context.find(find);
         }

@@ -25,10 +25,19 @@ pub struct KeyChoice {
 }
 
 /// The classes of keys that can do the work. A private key is left out where its public half can do it.
-pub fn classes(purpose: Purpose) -> [u64; 2] {
+fn classes(purpose: Purpose) -> [u64; 2] {
     match purpose {
         Purpose::Sign | Purpose::Decrypt => [CKO_PRIVATE_KEY, CKO_SECRET_KEY],
         _ => [CKO_PUBLIC_KEY, CKO_SECRET_KEY],
+    }
+}
+
+fn verb(purpose: Purpose) -> &'static str {
+    match purpose {
+        Purpose::Sign => "sign",
+        Purpose::Encrypt => "encrypt",
+        Purpose::Decrypt => "decrypt",
+        _ => "verify",
     }
 }
 
@@ -47,28 +56,28 @@ pub fn other_half(session: &Session, half: u64, class: u64) -> Result<Option<u64
 impl KeyChoice {
     /// The handle of the one key with this label and id, of a class that can do the work. If a public key could,
     /// and only the private one has that label and id, its public half is taken.
-    pub fn find(&self, session: &Session, classes: &[u64]) -> Result<u64, Failure> {
+    pub fn find(&self, session: &Session, purpose: Purpose) -> Result<u64, Failure> {
         let Some(name) = &self.name else {
             let text = |text: &String| Value::Bytes(text.clone().into_bytes());
             let id = self.key_id.clone().map(|Bytes(id)| (CKA_ID, Value::Bytes(id)));
             let label = self.key_label.as_ref().map(|label| (CKA_LABEL, text(label)));
-            return self.one_of(session, classes, id.into_iter().chain(label).collect());
+            return self.one_of(session, purpose, id.into_iter().chain(label).collect());
         };
         let called = |kind| vec![(kind, Value::Bytes(name.clone().into_bytes()))];
-        match self.one_of(session, classes, called(CKA_UNIQUE_ID)) {
+        match self.one_of(session, purpose, called(CKA_UNIQUE_ID)) {
             Ok(key) => Ok(key),
-            Err(_) => self.one_of(session, classes, called(CKA_LABEL)).or_else(|failure| {
-                let padded = names::padded(session, name, classes)?;
+            Err(_) => self.one_of(session, purpose, called(CKA_LABEL)).or_else(|failure| {
+                let padded = names::padded(session, name, &classes(purpose))?;
                 if let [key] = padded[..] { Ok(key) } else { Err(failure) }
             }),
         }
     }
 
-    fn one_of(&self, session: &Session, classes: &[u64], template: Template) -> Result<u64, Failure> {
+    fn one_of(&self, session: &Session, purpose: Purpose, template: Template) -> Result<u64, Failure> {
         let of_class =
             |class: &u64| session.find([&template[..], &[(CKA_CLASS, Value::Ulong(*class))]].concat());
-        let mut fit = Vec::new();
-        for class in classes {
+        let (classes, mut fit) = (classes(purpose), Vec::new());
+        for class in &classes {
             fit.extend(of_class(class)?);
         }
         if fit.is_empty() && classes.contains(&CKO_PUBLIC_KEY) {
@@ -78,7 +87,7 @@ impl KeyChoice {
         }
         match fit[..] {
             [key] => Ok(key),
-            [] => Err(Failure::new(format!("You have no key {} that can do this.", self.called()))
+            [] => Err(Failure::new(format!("You have no key {} that can {}.", self.called(), verb(purpose)))
                 .next("`strongroom key list` shows what is yours or shared with you; an officer (CO) sees no private keys.")),
             _ => Err(Failure::new(format!("{} keys are called {}.", fit.len(), self.called()))
                 .next("name one by its id: `strongroom key list`.")),
