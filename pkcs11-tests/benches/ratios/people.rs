@@ -48,7 +48,7 @@ fn strongroom(tool: &Path, arguments: &[&str]) -> Command {
     let text = |pin: &[u8]| String::from_utf8(pin.to_vec()).expect("text");
     let mut command = Command::new(tool);
     command.args(arguments).env("STRONGROOM_OFFICER_PASSWORD", text(SO_PIN));
-    command.env("STRONGROOM_PASSWORD", text(PIN));
+    command.env("STRONGROOM_PASSWORD", text(PIN)).env("STRONGROOM_NEW_PASSWORD", text(PIN));
     command
 }
 
