@@ -327,6 +327,7 @@ impl Module {
 /// CKA_STRONGROOM_OWNER and CKA_STRONGROOM_SHARED_WITH.
 pub const OWNER: CK_ATTRIBUTE_TYPE = CKA_VENDOR_DEFINED | 0x5352_0002;
 pub const SHARED_WITH: CK_ATTRIBUTE_TYPE = CKA_VENDOR_DEFINED | 0x5352_0003;
+pub const SUSPENDED: CK_ATTRIBUTE_TYPE = CKA_VENDOR_DEFINED | 0x5352_0010;
 
 /// Sets one attribute by C_SetAttributeValue, and returns the answer.
 pub fn set(

@@ -4,7 +4,7 @@
 use cryptoki_sys::*;
 use pkcs11_tests::clock::under_clock;
 use pkcs11_tests::forked::Child;
-use pkcs11_tests::keys::{bytes, number, set, sign, yes};
+use pkcs11_tests::keys::{SUSPENDED, bytes, number, set, sign, yes};
 use pkcs11_tests::network::{Host, Tap, answer, enroll, invite, program, refusal, soon, strongroom};
 use pkcs11_tests::params::mechanism;
 use pkcs11_tests::{Module, PIN, RW, SO_PIN, call, cheap_config, check, make_user};
@@ -380,7 +380,6 @@ fn threads_are_spread_and_all_see_the_session_objects() {
 /// The change goes to any host, and the use to the one with the session key.
 #[test]
 fn what_a_call_changed_at_one_host_the_next_call_sees_at_another() {
-    const SUSPENDED: CK_ATTRIBUTE_TYPE = CKA_VENDOR_DEFINED | 0x5352_0010;
     let site = Site::new(2);
     let (module, first, _) = signer(&site.enroll("web1", &[]));
     let in_memory = module.aes_for(first, &[CKA_ENCRYPT]);

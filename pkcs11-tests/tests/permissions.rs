@@ -3,14 +3,12 @@
 
 use cryptoki_sys::*;
 use pkcs11_tests::ike::{extended_1, first};
-use pkcs11_tests::keys::{OWNER, P256, SHARED_WITH, bytes, no, number, set, sign, template, yes};
+use pkcs11_tests::keys::{OWNER, P256, SHARED_WITH, SUSPENDED, bytes, no, number, set, sign, template, yes};
 use pkcs11_tests::params::mechanism;
 use pkcs11_tests::{Module, PIN, RW, SO_PIN, allow, call, cheap_config, make_user, tool_path};
 use std::path::Path;
 use std::process::{Command, Output};
 use std::ptr::null_mut;
-
-const SUSPENDED: CK_ATTRIBUTE_TYPE = CKA_VENDOR_DEFINED | 0x5352_0010;
 
 /// How a role logs in: the kind of user, and the PIN.
 type Way = (CK_USER_TYPE, &'static [u8]);

@@ -2,7 +2,7 @@
 //! Every use is tried, and running processes notice a change.
 
 use cryptoki_sys::*;
-use pkcs11_tests::keys::{Attribute, P256, bytes, no, number, template, yes};
+use pkcs11_tests::keys::{Attribute, P256, SUSPENDED, bytes, no, number, template, yes};
 use pkcs11_tests::params::mechanism;
 use pkcs11_tests::role::{self, Role};
 use pkcs11_tests::{Fixture, Module, PIN, RW, call, check, loosened as fixture, make_user, tool_path};
@@ -11,7 +11,6 @@ use std::ptr::null_mut;
 use std::time::{Duration, Instant};
 
 const SHARED_WITH: CK_ATTRIBUTE_TYPE = CKA_VENDOR_DEFINED | 0x5352_0003;
-const SUSPENDED: CK_ATTRIBUTE_TYPE = CKA_VENDOR_DEFINED | 0x5352_0010;
 const AUDIT_USE: CK_ATTRIBUTE_TYPE = CKA_VENDOR_DEFINED | 0x5352_0001;
 const BOB: &[u8] = b"bob:bob-9876";
 const NO: CK_RV = CKR_KEY_FUNCTION_NOT_PERMITTED;
