@@ -122,7 +122,7 @@ fn no_page_takes_anything_from_its_reader() {
     assert!(pages > 5, "only {pages} lines name {CONFIG}: the guard has gone blind");
 }
 
-/// A page that grows pays with what stands twice. Transcripts do not count: tests write them.
+/// The manual has a limit: for new words, remove some that stand twice. Transcripts do not count: tests write them.
 #[test]
 fn the_manual_stays_short() {
     let pages = files(".md").into_iter().filter(|(page, _)| !page.iter().any(|part| part == "transcripts"));

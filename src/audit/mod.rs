@@ -80,7 +80,7 @@ events! {
     /// A user's public key was not that of their private one: somebody with the seal key had put another in its place. It
     /// was put right, and nothing was encrypted for the false one.
     KeysAltered = "keys-altered",
-    /// An officer gave a user a new password (CN_CHANGE_PSWD), which destroyed `objects`.
+    /// An officer gave a user a new password (CN_CHANGE_PSWD). `objects` are those that this destroyed, if any.
     PasswordReset = "password-reset",
     /// An officer ended a user's lock. The password stays.
     Unlocked = "unlocked",

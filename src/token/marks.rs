@@ -38,7 +38,7 @@ pub fn of_changes<T>(work: impl FnOnce() -> T) -> (T, Vec<u8>) {
     (done, marks)
 }
 
-/// This thread made this change.
+/// Adds the marks of a change that this thread made, if [`of_changes`] wants them.
 pub(super) fn note(done: &Done) {
     MARKS.with_borrow_mut(|marks| match &mut **marks {
         Some(marks) if done.changed_alone => marks.extend(IN_THE_FILE),

@@ -11,8 +11,8 @@ use crate::store::{BodyKey, Change, Header, Id, Kind, ReadRecords, RecordRow, Te
 
 /// The owner of clients.
 const CLIENTS: Id = Id([0xfe; 16]);
-/// The owner of records without content, one for each user whose logins were ended. Its id is the user's with all bits
-/// inverted, and its version says how often.
+/// The owner of records without content, one for each user whose logins were ended. A record's id is the user's with all
+/// bits inverted, and its version says how often.
 const LOGOUTS: Id = Id([0xfd; 16]);
 
 /// The derivation string for the key of their bodies.

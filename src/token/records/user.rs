@@ -13,11 +13,13 @@ use crate::token::records::resets::{self, Former, Part, Request, ResetKeyId, Sha
 use crate::token::records::user_keys::{Stretch, UserKeys};
 
 const NAME: u64 = 1;
-/// 0 for an officer, 1 for a user.
+/// The role: 0 for an officer, 1 for a user.
 const ROLE: u64 = 2;
-/// Of Argon2id, with the next two.
+/// The salt with which Argon2id stretches the password.
 const SALT: u64 = 3;
+/// The memory that Argon2id takes for it.
 const MEMORY_KIB: u64 = 4;
+/// The passes that Argon2id makes for it.
 const PASSES: u64 = 5;
 /// The user keys under the key that follows from the password (KEK): nonce 12, then AES-256-GCM of the user's own key 32 and
 /// their X25519 private key 32. Associated data: "user keys".
