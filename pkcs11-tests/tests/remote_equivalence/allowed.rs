@@ -1,0 +1,97 @@
+//! The differences that the manual allows, in the table "Through a service" of `docs/differences.md`. Nothing else in
+//! the test tolerates a difference.
+
+use crate::model::{Model, Operation};
+use crate::step::{Outcome, Step};
+
+/// Each row's identifier, and how the test deals with it.
+pub const ROWS: [(&str, &str); 10] = [
+    ("handles", "sessions and objects are compared by their names"),
+    ("late-error", "not produced: no other process changes a key"),
+    (LONG_OPERATION, "tolerated by `tolerance`; the token never chooses an IV here"),
+    (REAUTHENTICATION, "tolerated by `tolerance`"),
+    (LOST_KEY, "tolerated by `tolerance`, and for `orphaned_copy`"),
+    ("nonce-limits", "not produced: no IV is zero, and no limit is reached"),
+    ("interrupted-pin", "not produced: no call with a PIN runs during a restart"),
+    ("init-token", "not produced: C_InitToken is not called"),
+    ("request-size", "not produced: no request comes near the limit"),
+    ("outage", "not produced: a service is always back within seconds"),
+];
+
+const LONG_OPERATION: &str = "long-operation";
+const REAUTHENTICATION: &str = "reauthentication";
+pub const LOST_KEY: &str = "lost-key";
+
+const MAX_REPLAYED_BYTES: usize = 64 << 10;
+const KEY_ERRORS: [&str; 3] =
+    ["CKR_KEY_HANDLE_INVALID", "CKR_KEY_FUNCTION_NOT_PERMITTED", "CKR_KEY_INDIGESTIBLE"];
+
+/// The identifiers in the manual's table.
+pub fn documented() -> Vec<&'static str> {
+    let manual = include_str!("../../../docs/differences.md");
+    let (_, section) = manual.split_once("\n## Through a service\n").expect("the section");
+    let rows =
+        section.lines().take_while(|line| !line.starts_with("## ")).filter(|line| line.starts_with('|'));
+    rows.skip(2).filter_map(|row| row.split('|').nth(1)).map(|cell| cell.trim().trim_matches('`')).collect()
+}
+
+/// The row that allows this difference, if there is one. `model` is the state before the step. The caller must then
+/// cancel the session's operations in all slots.
+pub fn tolerance(model: &Model, step: &Step, local: &Outcome, remote: &Outcome) -> Option<&'static str> {
+    if local.of_other_threads() != remote.of_other_threads() {
+        return None;
+    }
+    let (local, remote) = (local.code(), remote.code());
+    if step.function() == "C_SetOperationState" {
+        return restoring(model, step, remote).filter(|_| local == "CKR_OK");
+    }
+    let is_context_login = step.get("user") == "context";
+    let is_saving = step.function() == "C_GetOperationState";
+    if local == "CKR_OPERATION_NOT_INITIALIZED" && !is_context_login {
+        return None;
+    }
+    // An operation that has ended does not block the next one, and cannot be saved.
+    let shows_end = step.begins_operation() && (local, remote) == ("CKR_OPERATION_ACTIVE", "CKR_OK")
+        || is_saving && remote == "CKR_OPERATION_NOT_INITIALIZED";
+    let purposes = step.purposes();
+    let operations = model.sessions.get(step.get("session"))?.operations.iter();
+    let concerned =
+        operations.filter(|(purpose, _)| is_context_login || is_saving || purposes.contains(purpose));
+    let mut losses = concerned.flat_map(|(_, operation)| losses(operation));
+    losses.find(|(_, codes)| shows_end || codes.contains(&remote)).map(|(row, _)| row)
+}
+
+/// The rows by which an operation may have ended, each with its return codes.
+fn losses(operation: &Operation) -> impl Iterator<Item = (&'static str, &'static [&'static str])> {
+    let rows = [
+        (is_too_long(operation), LONG_OPERATION, &["CKR_DEVICE_ERROR"][..]),
+        (operation.had_pin_at_disruption, REAUTHENTICATION, &["CKR_USER_NOT_LOGGED_IN"]),
+        (operation.has_lost_key, LOST_KEY, &KEY_ERRORS),
+    ];
+    rows.into_iter()
+        .filter(|(applies, ..)| operation.is_disrupted && *applies)
+        .map(|(_, row, codes)| (row, codes))
+}
+
+fn is_too_long(operation: &Operation) -> bool {
+    operation.bytes_at_disruption > MAX_REPLAYED_BYTES || operation.is_from_old_state
+}
+
+fn restoring(model: &Model, step: &Step, remote: &str) -> Option<&'static str> {
+    let (state, is_old) = model.saved_state(step)?;
+    state.operations.values().filter(|operation| operation.is_disrupted).find_map(|operation| {
+        if remote == "CKR_SAVED_STATE_INVALID" && (is_old || is_too_long(operation)) {
+            return Some(LONG_OPERATION);
+        }
+        (operation.has_lost_key && KEY_ERRORS.contains(&remote)).then_some(LOST_KEY)
+    })
+}
+
+/// A session copy that may be gone by the row `lost-key`, and its session. The caller checks it once, and then destroys
+/// it in all slots, so that searches can still be compared exactly.
+pub fn orphaned_copy(model: &Model) -> Option<(String, String)> {
+    model.objects.iter().find_map(|(name, object)| {
+        let is_orphaned = object.is_disrupted && !model.objects.contains_key(object.copy_of.as_ref()?);
+        Some((name.clone(), object.session.clone()?)).filter(|_| is_orphaned)
+    })
+}

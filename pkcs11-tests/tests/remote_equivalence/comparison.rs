@@ -1,0 +1,161 @@
+//! Runs one sequence in all slots, step by step, and compares each outcome with that of the first slot, which is local.
+
+use crate::allowed::{self, LOST_KEY};
+use crate::model::Model;
+use crate::operations::INVALID_SIGNATURE;
+use crate::step::{Outcome, Purpose, Step, step};
+use crate::target::{Process, Target};
+use std::collections::BTreeMap;
+
+/// How often each function, return code, pair of both and tolerated difference occurred.
+pub type Coverage = BTreeMap<String, usize>;
+
+pub struct Comparison<'a> {
+    slots: Vec<(&'a mut Target, Process)>,
+    pub model: Model,
+    /// The steps so far, with the local outcomes.
+    history: Vec<(Step, Outcome)>,
+    pub coverage: Coverage,
+}
+
+/// A difference that no row allows. It occurred at the last step of `history`, or in the checks that follow it.
+pub struct Difference {
+    pub target: String,
+    pub history: Vec<(Step, Outcome)>,
+    pub step: Step,
+    pub local: Outcome,
+    pub remote: Outcome,
+}
+
+pub type Compared<T> = Result<T, Box<Difference>>;
+
+/// Compares a fixed sequence.
+pub fn replay<'a>(targets: impl IntoIterator<Item = &'a mut Target>, steps: &[Step]) -> Compared<Coverage> {
+    let mut comparison = Comparison::start(targets);
+    steps.iter().try_for_each(|step| comparison.run(step).map(drop))?;
+    Ok(comparison.coverage)
+}
+
+impl<'a> Comparison<'a> {
+    pub fn start(targets: impl IntoIterator<Item = &'a mut Target>) -> Comparison<'a> {
+        let with_program = |target: &'a mut Target| {
+            let process = target.start_program();
+            (target, process)
+        };
+        let slots = targets.into_iter().map(with_program).collect();
+        let mut comparison =
+            Comparison { slots, model: Model::default(), history: Vec::new(), coverage: Coverage::new() };
+        let started = comparison.execute(&step!("idle"));
+        assert!(started.iter().all(Outcome::is_ok), "a program did not start: {started:?}");
+        comparison
+    }
+
+    pub fn uses_both_hosts(&self) -> bool {
+        self.slots.iter().any(|(target, _)| target.uses_both_hosts())
+    }
+
+    /// Returns the local outcome, or `None` if the step was skipped or its difference tolerated.
+    pub fn run(&mut self, step: &Step) -> Compared<Option<Outcome>> {
+        if !self.model.permits(step) {
+            return Ok(None);
+        }
+        let outcomes = self.execute(step);
+        let local = outcomes[0].clone();
+        self.history.push((step.clone(), local.clone()));
+        self.count_step(step, &local);
+        let is_tolerated =
+            self.compare(step, &outcomes, |model, remote| allowed::tolerance(model, step, &local, remote))?;
+        if is_tolerated {
+            let flags: u64 = Purpose::ALL.map(Purpose::flag).iter().sum();
+            self.resynchronize(&step!("C_SessionCancel session={} flags={flags}", step.get("session")), "")?;
+            self.resynchronize(&step!("forget output={}", step.get("as")), "")?;
+            self.resynchronize(&step!("forget output={}.tag", step.get("as")), "")?;
+            return Ok(None);
+        }
+        self.model.follow(step, &local);
+        while let Some((copy, session)) = allowed::orphaned_copy(&self.model) {
+            self.resynchronize(
+                &step!("C_DestroyObject session={session} key={copy}"),
+                "CKR_OBJECT_HANDLE_INVALID",
+            )?;
+            self.model.objects.remove(&copy);
+        }
+        Ok(Some(local))
+    }
+
+    /// Runs a step that brings the slots back into the same state. `lost_key_code` is what that row allows it to return.
+    fn resynchronize(&mut self, step: &Step, lost_key_code: &str) -> Compared<()> {
+        let outcomes = self.execute(step);
+        self.compare(step, &outcomes, |_, remote| (remote.code() == lost_key_code).then_some(LOST_KEY))?;
+        self.model.follow(step, &outcomes[0]);
+        Ok(())
+    }
+
+    /// The programs work at the same time, and while their services are restarted.
+    fn execute(&mut self, step: &Step) -> Vec<Outcome> {
+        for (target, process) in &mut self.slots {
+            process.send(step);
+            target.apply(step);
+        }
+        self.slots.iter_mut().map(|(_, process)| process.receive()).collect()
+    }
+
+    /// Returns whether a difference was tolerated.
+    fn compare(
+        &mut self,
+        step: &Step,
+        outcomes: &[Outcome],
+        tolerance: impl Fn(&Model, &Outcome) -> Option<&'static str>,
+    ) -> Compared<bool> {
+        let (local, mut is_tolerated) = (&outcomes[0], false);
+        for (index, remote) in outcomes.iter().enumerate().rev() {
+            if remote == local && remote.code() != "CRASH" && !remote.0.contains(INVALID_SIGNATURE) {
+                continue;
+            }
+            let target = &self.slots[index].0;
+            let row = tolerance(&self.model, remote).filter(|_| target.is_remote());
+            let Some(row) = row.filter(|row| allowed::documented().contains(row)) else {
+                let (target, history) = (target.name.clone(), self.history.clone());
+                let (step, local, remote) = (step.clone(), local.clone(), remote.clone());
+                return Err(Box::new(Difference { target, history, step, local, remote }));
+            };
+            self.count(format!("tolerated {row}"));
+            is_tolerated = true;
+        }
+        Ok(is_tolerated)
+    }
+
+    fn count_step(&mut self, step: &Step, local: &Outcome) {
+        self.count("steps".to_owned());
+        self.count(local.code().to_owned());
+        self.count(format!("{} {}", step.function(), local.code()));
+        let session = self.model.sessions.get(step.get("session"));
+        let operation = step.purposes().first().and_then(|purpose| session?.operations.get(purpose));
+        let key = self.model.objects.get(step.get("key"));
+        let is_repeated = || {
+            let mut earlier = self.history.iter().rev().skip(1).map(|(earlier, _)| earlier);
+            earlier.find(|it| it.begins_operation() && it.get("session") == step.get("session")) == Some(step)
+        };
+        let situations = [
+            ("repeated Init", step.begins_operation() && is_repeated()),
+            ("several operations", operation.is_some() && session.is_some_and(|it| it.operations.len() > 1)),
+            ("operation after a disruption", operation.is_some_and(|it| it.is_disrupted)),
+            ("session key after a disruption", key.is_some_and(|it| it.is_disrupted && it.session.is_some())),
+            ("context login", step.get("user") == "context"),
+            ("officer login", step.get("user") == "so"),
+            ("verified ECDSA signature", local.0.contains(" valid")),
+            ("part over 64 KiB", step.number("data") > 64 << 10),
+            ("call in a child", self.model.parent.is_some()),
+            ("C_Initialize in a child", self.model.parent.is_some() && step.function() == "C_Initialize"),
+            ("call on another thread", step.has("thread")),
+            ("signed requests", local.of_other_threads().starts_with("signed")),
+        ];
+        for (situation, _) in situations.into_iter().filter(|(_, applies)| *applies && local.is_ok()) {
+            self.count(situation.to_owned());
+        }
+    }
+
+    fn count(&mut self, what: String) {
+        *self.coverage.entry(what).or_default() += 1;
+    }
+}

@@ -1,0 +1,369 @@
+//! Chooses random steps. An action plans a few steps that belong together; the plans are then interleaved, and now and
+//! then a step is made wrong. Choices depend only on the seed and on the model.
+
+use crate::model::{Model, Object};
+use crate::step::{Outcome, Purpose, Step, step};
+use crate::workloads::Workload;
+use cryptoki_sys::CKF_FIND_OBJECTS;
+use pkcs11_tests::chance::Chance;
+use std::collections::{BTreeMap, VecDeque};
+
+type Action = fn(&mut Generator, &Model, &str) -> Vec<Step>;
+
+/// Each action's name for `EQUIVALENCE_WITHOUT`, and its weight.
+const ACTIONS: [(&str, usize, Action); 18] = [
+    ("open", 6, |generator, _, _| vec![generator.open()]),
+    ("close", 6, Generator::close),
+    ("login", 5, Generator::login),
+    ("info", 4, Generator::info),
+    ("make", 12, Generator::make),
+    ("copy", 9, Generator::make_from_key),
+    ("change", 8, Generator::change),
+    ("read", 6, Generator::read),
+    ("search", 8, Generator::search),
+    ("operation", 30, Generator::operation),
+    ("dual", 3, Generator::dual_operation),
+    ("messages", 4, Generator::message_operation),
+    ("state", 5, Generator::save_and_restore),
+    ("cancel", 2, Generator::cancel),
+    ("stray", 3, Generator::stray_call),
+    ("restart", 3, Generator::restart),
+    ("fork", 2, Generator::fork),
+    ("finalize", 1, Generator::finalize),
+];
+
+pub struct Generator {
+    pub chance: Chance,
+    /// Names from [`ACTIONS`]; also `threads` and `mistakes`.
+    disabled: Vec<String>,
+    plans: Vec<VecDeque<Step>>,
+    /// Steps that run before any plan continues.
+    urgent: VecDeque<Step>,
+    /// The index of the plan of the last step.
+    current: usize,
+    names: usize,
+    steps_left_in_child: usize,
+    /// The last workload of each session, to be repeated.
+    pub last_workloads: BTreeMap<String, Workload>,
+    /// Workloads whose outputs can be verified or decrypted.
+    pub reversible: Vec<Workload>,
+}
+
+impl Generator {
+    pub fn new(seed: u64, disabled: Vec<String>) -> Generator {
+        Generator {
+            chance: Chance(seed),
+            disabled,
+            plans: Vec::new(),
+            urgent: VecDeque::new(),
+            current: 0,
+            names: 0,
+            steps_left_in_child: 0,
+            last_workloads: BTreeMap::new(),
+            reversible: Vec::new(),
+        }
+    }
+
+    pub fn next(&mut self, model: &Model) -> Step {
+        if let Some(step) = self.urgent.pop_front() {
+            return step;
+        }
+        if model.parent.is_some() {
+            if self.steps_left_in_child == 0 {
+                return step!("exit");
+            }
+            self.steps_left_in_child -= 1;
+        }
+        // Most faults need a disruption in the middle of an operation.
+        if model.sessions.values().any(|session| !session.operations.is_empty()) {
+            match self.chance.below(100) {
+                0 if self.is_enabled("restart") => return self.restart(model, "").remove(0),
+                1 if self.is_enabled("fork") && model.parent.is_none() => {
+                    return self.fork(model, "").remove(0);
+                }
+                _ => {}
+            }
+        }
+        let is_useful =
+            |step: &Step| !step.has("session") || model.sessions.contains_key(step.get("session"));
+        self.plans.retain(|plan| plan.front().is_some_and(is_useful));
+        let mut adds_plan = self.percent(50 / (1 + self.plans.len()));
+        while adds_plan || self.plans.is_empty() {
+            let plan = self.plan(model);
+            self.plans.extend((!plan.is_empty()).then(|| plan.into()));
+            adds_plan = false;
+        }
+        self.current = self.chance.below(self.plans.len());
+        let step = self.plans[self.current].pop_front().expect("no plan is empty");
+        let step = self.add_mistake(step);
+        self.add_threads(step)
+    }
+
+    /// Reacts to an outcome as a program would, most of the time.
+    pub fn observe(&mut self, model: &Model, step: &Step, outcome: &Outcome) {
+        let session = step.get("session");
+        match (step.function(), outcome.code()) {
+            ("fork", _) if self.percent(35) => self.initialize(model),
+            ("C_Finalize", _) => self.initialize(model),
+            (_, "CKR_USER_NOT_LOGGED_IN") if !step.purposes().is_empty() && self.percent(70) => {
+                self.urgent.extend([step!("C_Login session={session} user=context"), step.clone()]);
+            }
+            (_, code) if step.begins_operation() && code != "CKR_OK" && self.percent(85) => {
+                self.plans.get_mut(self.current).into_iter().for_each(VecDeque::clear);
+            }
+            _ => {}
+        }
+    }
+
+    pub fn percent(&mut self, probability: usize) -> bool {
+        self.chance.below(100) < probability
+    }
+
+    pub fn name(&mut self, prefix: char) -> String {
+        self.names += 1;
+        format!("{prefix}{}", self.names)
+    }
+
+    pub fn pick<T: Clone>(&mut self, items: impl IntoIterator<Item = T>) -> Option<T> {
+        let items: Vec<T> = items.into_iter().collect();
+        items.get(self.chance.below(items.len())).cloned()
+    }
+
+    /// An object of one of these kinds, or of any kind if there are none.
+    pub fn object<'a>(&mut self, model: &'a Model, kinds: &[&str]) -> Option<(&'a String, &'a Object)> {
+        let is_visible = |object: &Object| !object.is_private || model.login.as_deref() == Some("user");
+        let takes_hidden = self.percent(10);
+        self.pick(model.objects.iter().filter(|(_, object)| {
+            (kinds.is_empty() || kinds.contains(&&*object.kind)) && (takes_hidden || is_visible(object))
+        }))
+    }
+
+    /// Whether a plan has further calls for this operation.
+    pub fn is_planned(&self, session: &str, purpose: Purpose) -> bool {
+        self.plans
+            .iter()
+            .flatten()
+            .any(|step| step.get("session") == session && step.purposes().contains(&purpose))
+    }
+
+    fn is_enabled(&self, name: &str) -> bool {
+        !self.disabled.iter().any(|disabled| disabled == name)
+    }
+
+    fn plan(&mut self, model: &Model) -> Vec<Step> {
+        let Some(session) = self.pick(model.sessions.keys()) else { return vec![self.open()] };
+        if model.login.as_deref() != Some("user") && self.percent(40) {
+            return self.login(model, session);
+        }
+        if model.objects.len() < 4 && self.percent(50) {
+            return self.make(model, session);
+        }
+        let enabled = ACTIONS.iter().filter(|(name, ..)| self.is_enabled(name));
+        let weighted: Vec<_> = enabled.flat_map(|(_, weight, action)| vec![*action; *weight]).collect();
+        self.chance.one(&weighted)(self, model, session)
+    }
+
+    /// Makes a step wrong, or precedes it by a length query or a short buffer.
+    fn add_mistake(&mut self, step: Step) -> Step {
+        if !self.is_enabled("mistakes") {
+            return step;
+        }
+        let has_buffer = step.get("as").starts_with('v') || step.function() == "C_GetAttributeValue";
+        let earlier = 1 + self.chance.below(self.names);
+        match self.chance.below(100) {
+            0..12 if has_buffer => {
+                self.plans[self.current].push_front(step.clone());
+                step.with("buffer", self.chance.one(&["query", "query", "short"]))
+            }
+            12 if has_buffer => step.with("buffer", "null"),
+            13 if step.has("session") => step.with("session", format!("s{earlier}")),
+            14 | 15 if step.has("key") => step.with("key", format!("k{earlier}")),
+            16 if step.has("data") => step.with("data", "null"),
+            17..20 if step.has("mechanism") => {
+                step.with("mechanism", self.chance.one(&["null", "null", "hmac", "cbc", "cbc-short-iv"]))
+            }
+            20 if step.has("label") => step.with("template", "null"),
+            _ => step,
+        }
+    }
+
+    fn add_threads(&mut self, step: Step) -> Step {
+        let is_restart = matches!(step.function(), "restart" | "stop");
+        match self.chance.below(100) {
+            _ if !self.is_enabled("threads") || step.function() == "fork" => step,
+            0..30 if is_restart => step.with("requests", 4),
+            0..6 => step.with("requests", 1 + self.chance.below(2)),
+            6..12 => step.with("thread", 1),
+            _ => step,
+        }
+    }
+
+    fn open(&mut self) -> Step {
+        let mode = match self.chance.below(100) {
+            0..20 => " mode=read-only",
+            20..23 => " mode=parallel",
+            _ => "",
+        };
+        step!("C_OpenSession as={}{mode}", self.name('s'))
+    }
+
+    fn close(&mut self, model: &Model, session: &str) -> Vec<Step> {
+        match self.chance.below(100) {
+            0..8 => vec![step!("C_CloseAllSessions")],
+            8..80 if model.sessions.len() == 1 => {
+                vec![self.open(), step!("C_CloseSession session={session}")]
+            }
+            _ => vec![step!("C_CloseSession session={session}")],
+        }
+    }
+
+    fn login(&mut self, model: &Model, session: &str) -> Vec<Step> {
+        if model.login.is_some() && self.percent(65) {
+            return vec![step!("C_Logout session={session}")];
+        }
+        vec![match self.chance.below(100) {
+            0..10 => step!("C_Login session={session} user=so"),
+            10..18 => step!("C_Login session={session} user=user pin=wrong"),
+            18..22 => step!("C_Login session={session} user=context"),
+            22..25 => step!("C_Logout session={session}"),
+            _ => step!("C_Login session={session} user=user"),
+        }]
+    }
+
+    fn info(&mut self, _: &Model, session: &str) -> Vec<Step> {
+        vec![step!("C_GetSessionInfo session={session}"), step!("C_GetTokenInfo")]
+    }
+
+    /// The arguments of a new object. Labels are often duplicates.
+    fn new_object(&mut self, model: &Model, session: &str, prefix: char) -> String {
+        let is_user = model.login.as_deref() == Some("user");
+        let can_write =
+            model.login.is_some() && !model.sessions[session].is_read_only && model.parent.is_none();
+        let token = u8::from(self.percent(if can_write { 40 } else { 4 }));
+        let private = u8::from(self.percent(if is_user { 50 } else { 4 }));
+        let label = self.chance.one(&["a", "b"]);
+        format!("session={session} as={} token={token} private={private} label={label}", self.name(prefix))
+    }
+
+    fn make(&mut self, model: &Model, session: &str) -> Vec<Step> {
+        let kind = self.chance.one(&["aes", "aes", "hmac", "hmac", "ec", "ec", "generated", "data"]);
+        self.make_kind(model, session, kind)
+    }
+
+    /// Generated secret keys are named `g`, not `k`, so that no mistake passes one to a call whose output is compared.
+    pub fn make_kind(&mut self, model: &Model, session: &str, kind: &str) -> Vec<Step> {
+        let new = self.new_object(model, session, if kind == "generated" { 'g' } else { 'k' });
+        let made = match kind {
+            "ec" if self.percent(40) => {
+                step!("C_GenerateKeyPair {new} always-authenticate=1").with("private", 1)
+            }
+            "ec" => step!("C_GenerateKeyPair {new}"),
+            "generated" => step!("C_GenerateKey {new}"),
+            "aes" | "hmac" if self.percent(60) => step!("C_CreateObject {new} sensitive=0 extractable=1"),
+            _ => step!("C_CreateObject {new}"),
+        };
+        vec![made.with("kind", kind)]
+    }
+
+    fn make_from_key(&mut self, model: &Model, session: &str) -> Vec<Step> {
+        let source = self.chance.one(&["base", "wrapping", "any", "any"]);
+        let kinds = if source == "any" { vec!["aes", "hmac", "ec", "generated"] } else { vec![source] };
+        let Some((key, object)) = self.object(model, &kinds) else {
+            return self.make_kind(model, session, kinds[0]);
+        };
+        let new = self.new_object(model, session, if object.kind == "generated" { 'g' } else { 'k' });
+        let kind = self.chance.one(&["aes", "hmac"]);
+        match source {
+            "base" => vec![step!("C_DeriveKey {new} key={key} kind={kind}")],
+            "wrapping" => {
+                let (inner, wrapped) = (self.name('k'), self.name('v'));
+                vec![
+                    step!("C_CreateObject session={session} as={inner} private=0 extractable=1 kind={kind}"),
+                    step!("C_WrapKey session={session} wrapping={key} key={inner} as={wrapped}"),
+                    step!("C_UnwrapKey {new} key={key} data=@{wrapped} kind={kind}"),
+                ]
+            }
+            _ if self.percent(80) => vec![step!("C_CopyObject {new} key={key}").without("private")],
+            _ => vec![step!("C_CopyObject {new} key={key}").with("private", 1)],
+        }
+    }
+
+    fn change(&mut self, model: &Model, session: &str) -> Vec<Step> {
+        let Some((key, _)) = self.object(model, &[]) else { return Vec::new() };
+        let changes = [
+            "label=a",
+            "label=b",
+            "label=c",
+            "sign=0",
+            "sign=1",
+            "encrypt=0",
+            "sensitive=1",
+            "extractable=0",
+        ];
+        let change = match self.percent(40) {
+            true => step!("C_DestroyObject session={session} key={key}"),
+            false => step!("C_SetAttributeValue session={session} key={key} {}", self.chance.one(&changes)),
+        };
+        vec![change, step!("C_GetAttributeValue session={session} key={key}")]
+    }
+
+    fn read(&mut self, model: &Model, session: &str) -> Vec<Step> {
+        let Some((key, _)) = self.object(model, &[]) else { return Vec::new() };
+        vec![match self.chance.one(&["value", "history", "all", "common", "size", "found"]) {
+            "size" => step!("C_GetObjectSize session={session} key={key}"),
+            "found" => {
+                step!("C_GetAttributeValue session={session} key=x{} set=history", self.chance.below(3))
+            }
+            set => step!("C_GetAttributeValue session={session} key={key} set={set}"),
+        }]
+    }
+
+    fn search(&mut self, _: &Model, session: &str) -> Vec<Step> {
+        let filter = self.chance.one(&["", "", " label=a", " label=b", " token=1", " token=0", " sign=1"]);
+        if self.percent(50) {
+            return vec![step!("search session={session}{filter}")];
+        }
+        let mut plan = vec![step!("C_FindObjectsInit session={session}{filter}")];
+        for _ in 0..1 + self.chance.below(3) {
+            plan.push(step!("C_FindObjects session={session} count={}", self.chance.one(&[0, 1, 2, 3, 50])));
+        }
+        plan.extend(self.percent(85).then(|| step!("C_FindObjectsFinal session={session}")));
+        plan
+    }
+
+    fn cancel(&mut self, model: &Model, session: &str) -> Vec<Step> {
+        let running =
+            self.pick(model.sessions[session].operations.keys()).map_or(0, |purpose| purpose.flag());
+        let other = self.chance.one(&Purpose::ALL).flag();
+        let flags = self.chance.one(&[running, running, running | other, other, CKF_FIND_OBJECTS]);
+        vec![step!("C_SessionCancel session={session} flags={flags}")]
+    }
+
+    fn restart(&mut self, _: &Model, _: &str) -> Vec<Step> {
+        let (signal, host) = (self.chance.one(&["KILL", "TERM"]), self.chance.below(2));
+        vec![match self.chance.below(10) {
+            0..4 => step!("restart host=both signal={signal}"),
+            4..6 => step!("restart host={host} signal={signal}"),
+            6..9 => step!("stop host={host} signal={signal}"),
+            _ => step!("start"),
+        }]
+    }
+
+    fn fork(&mut self, _: &Model, _: &str) -> Vec<Step> {
+        self.steps_left_in_child = 4 + self.chance.below(16);
+        vec![step!("fork")]
+    }
+
+    fn finalize(&mut self, _: &Model, _: &str) -> Vec<Step> {
+        vec![step!("C_Finalize")]
+    }
+
+    /// Starts afresh, and looks for the token's keys again.
+    fn initialize(&mut self, model: &Model) {
+        let session = self.name('s');
+        let start = [step!("C_Initialize"), step!("C_OpenSession as={session}")];
+        self.urgent.extend(start.into_iter().chain([step!("C_Login session={session} user=user")]));
+        let keys = model.objects.iter().filter(|(_, object)| object.session.is_none());
+        self.urgent.extend(keys.map(|(name, _)| step!("lookup session={session} as={name}")));
+    }
+}

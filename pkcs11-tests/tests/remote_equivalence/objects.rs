@@ -1,0 +1,185 @@
+//! The program's calls that make, change, read and find objects.
+
+use crate::operations::fingerprint;
+use crate::program::Program;
+use crate::step::Step;
+use cryptoki_sys::*;
+use p256::ecdsa::VerifyingKey;
+use pkcs11_tests::keys::{Attribute, P256, bytes, no, number, template, yes};
+use pkcs11_tests::params::mechanism;
+use pkcs11_tests::{Result, call, check};
+use sha2::{Digest, Sha256};
+use std::ptr::null_mut;
+
+/// The attributes that steps set, read and search by. Flags are written as 0 or 1, the first two as text.
+const ATTRIBUTES: [(&str, CK_ATTRIBUTE_TYPE); 9] = [
+    ("label", CKA_LABEL),
+    ("id", CKA_ID),
+    ("token", CKA_TOKEN),
+    ("private", CKA_PRIVATE),
+    ("sign", CKA_SIGN),
+    ("encrypt", CKA_ENCRYPT),
+    ("sensitive", CKA_SENSITIVE),
+    ("extractable", CKA_EXTRACTABLE),
+    ("always-authenticate", CKA_ALWAYS_AUTHENTICATE),
+];
+
+/// Attributes that show where a key came from. A key that was recreated in another way would differ in them.
+const HISTORY: [CK_ATTRIBUTE_TYPE; 5] =
+    [CKA_CLASS, CKA_LOCAL, CKA_ALWAYS_SENSITIVE, CKA_NEVER_EXTRACTABLE, CKA_KEY_GEN_MECHANISM];
+
+/// The class, type and usage of a secret key of this kind.
+pub fn secret_key(kind: &str) -> Vec<Attribute> {
+    let (key_type, usage): (_, &[_]) = match kind {
+        "hmac" => (CKK_GENERIC_SECRET, &[CKA_SIGN, CKA_VERIFY]),
+        "base" => (CKK_GENERIC_SECRET, &[CKA_DERIVE]),
+        "wrapping" => (CKK_AES, &[CKA_WRAP, CKA_UNWRAP]),
+        _ => (CKK_AES, &[CKA_ENCRYPT, CKA_DECRYPT, CKA_SIGN, CKA_VERIFY]),
+    };
+    let class = [number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, key_type)];
+    class.into_iter().chain(usage.iter().copied().map(yes)).collect()
+}
+
+/// The attributes among a step's arguments. A new key gets its name as CKA_ID, for `lookup`.
+fn attributes(step: &Step) -> Vec<Attribute> {
+    let given = ATTRIBUTES.iter().filter_map(|&(name, kind)| match step.get(name) {
+        "" => None,
+        "0" => Some(no(kind)),
+        "1" => Some(yes(kind)),
+        text => Some(bytes(kind, text.as_bytes())),
+    });
+    let is_key = step.has("as") && step.get("kind") != "data";
+    given.chain(is_key.then(|| bytes(CKA_ID, step.get("as").as_bytes()))).collect()
+}
+
+fn code_of<T>(result: Result<T>) -> CK_RV {
+    result.err().unwrap_or(CKR_OK)
+}
+
+impl Program {
+    pub fn object_call(&mut self, step: &Step) -> Option<(CK_RV, String)> {
+        let (module, session, key) = (self.module, self.handle(step, "session"), self.handle(step, "key"));
+        let given = attributes(step);
+        let mut list = template(&given);
+        let start = if step.get("template") == "null" { null_mut() } else { list.as_mut_ptr() };
+        let count = list.len() as CK_ULONG;
+        let code = match step.function() {
+            "C_DestroyObject" => code_of(module.destroy(session, key)),
+            "C_SetAttributeValue" => call!(module, C_SetAttributeValue, session, key, start, count),
+            "C_GetAttributeValue" => return Some(self.read_attributes(session, key, step)),
+            "C_GetObjectSize" => call!(module, C_GetObjectSize, session, key, &mut 0),
+            "C_FindObjectsInit" => call!(module, C_FindObjectsInit, session, start, count),
+            "C_FindObjectsFinal" => call!(module, C_FindObjectsFinal, session),
+            "C_FindObjects" => {
+                let (mut found, mut count) = (vec![0; step.number("count")], 0);
+                let room = found.len() as CK_ULONG;
+                let code = call!(module, C_FindObjects, session, found.as_mut_ptr(), room, &mut count);
+                return Some((code, self.names(&found[..count as usize])));
+            }
+            // A whole search.
+            "search" => match module.find(session, &given) {
+                Ok(found) => return Some((CKR_OK, self.names(&found))),
+                Err(code) => code,
+            },
+            // Finds the handle of a token key again after C_Initialize.
+            "lookup" => match module.find(session, &given) {
+                Ok(found) => {
+                    self.handles.extend(found.first().map(|handle| (step.get("as").to_owned(), *handle)));
+                    return Some((CKR_OK, format!("found={}", found.len())));
+                }
+                Err(code) => code,
+            },
+            _ => {
+                let made = self.make(step, &given)?;
+                code_of(made.map(|handle| self.handles.insert(step.get("as").to_owned(), handle)))
+            }
+        };
+        Some((code, String::new()))
+    }
+
+    /// Keys that are created, unwrapped or derived have the same value in each slot. Generated keys do not.
+    fn make(&mut self, step: &Step, given: &[Attribute]) -> Option<Result<CK_OBJECT_HANDLE>> {
+        let (module, session, key) = (self.module, self.handle(step, "session"), self.handle(step, "key"));
+        let secret = |more: &[Attribute]| [&secret_key(step.get("kind")), given, more].concat();
+        let (value, length) = (bytes(CKA_VALUE, &Sha256::digest(step.get("as"))), number(CKA_VALUE_LEN, 32));
+        Some(match step.function() {
+            "C_CreateObject" if step.get("kind") == "data" => {
+                module.create(session, &[given, &[number(CKA_CLASS, CKO_DATA), value]].concat())
+            }
+            "C_CreateObject" => module.create(session, &secret(&[value])),
+            "C_GenerateKey" => module.generate(session, CKM_AES_KEY_GEN, &secret(&[length])),
+            "C_GenerateKeyPair" => self.generate_pair(session, step),
+            "C_DeriveKey" => module.derive(session, mechanism(CKM_HKDF_DERIVE), key, &secret(&[length])),
+            "C_UnwrapKey" => module.unwrap(
+                session,
+                mechanism(CKM_AES_KEY_WRAP),
+                key,
+                &self.input(step, "data"),
+                &secret(&[]),
+            ),
+            "C_CopyObject" => {
+                if let Some(public) = self.public_keys.get(step.get("key")).copied() {
+                    self.public_keys.insert(step.get("as").to_owned(), public);
+                }
+                let (mut list, mut copy) = (template(given), 0);
+                let count = list.len() as CK_ULONG;
+                check(call!(module, C_CopyObject, session, key, list.as_mut_ptr(), count, &mut copy))
+                    .map(|()| copy)
+            }
+            _ => return None,
+        })
+    }
+
+    /// The public key is named as the private key, with `.public` appended.
+    fn generate_pair(&mut self, session: CK_SESSION_HANDLE, step: &Step) -> Result<CK_OBJECT_HANDLE> {
+        let name = format!("{}.public", step.get("as"));
+        let mut public =
+            attributes(&step.without("always-authenticate").without("private").with("as", &name));
+        public.push(bytes(CKA_EC_PARAMS, P256));
+        let pair = self.module.generate_pair(session, CKM_EC_KEY_PAIR_GEN, &public, &attributes(step))?;
+        self.handles.insert(name, pair.public);
+        let point = self.module.attribute(session, pair.public, CKA_EC_POINT)?;
+        let public = VerifyingKey::from_sec1_bytes(&point[2..]).expect("a point in an OCTET STRING");
+        self.public_keys.insert(step.get("as").to_owned(), public);
+        Ok(pair.private)
+    }
+
+    /// Reads the attributes of one `set`. Some are sensitive or missing, which is compared, too.
+    fn read_attributes(&self, session: CK_ULONG, object: CK_ULONG, step: &Step) -> (CK_RV, String) {
+        let kinds = match step.get("set") {
+            "value" => vec![CKA_VALUE],
+            "history" => HISTORY.to_vec(),
+            "all" => ATTRIBUTES.map(|(_, kind)| kind).to_vec(),
+            _ => vec![CKA_LABEL, CKA_TOKEN, CKA_PRIVATE],
+        };
+        let mut values = vec![[0u8; 32]; kinds.len()];
+        let entry = |(kind, value): (&CK_ATTRIBUTE_TYPE, &mut [u8; 32])| CK_ATTRIBUTE {
+            type_: *kind,
+            pValue: if step.get("buffer") == "query" { null_mut() } else { value.as_mut_ptr().cast() },
+            ulValueLen: if step.get("buffer") == "short" { 1 } else { 32 },
+        };
+        let mut list: Vec<_> = kinds.iter().zip(&mut values).map(entry).collect();
+        let count = list.len() as CK_ULONG;
+        let code = call!(self.module, C_GetAttributeValue, session, object, list.as_mut_ptr(), count);
+        let describe =
+            |(entry, value): (&CK_ATTRIBUTE, &[u8; 32])| match value.get(..entry.ulValueLen as usize) {
+                Some(value) => format!("{:#x}={}", entry.type_, fingerprint(value)),
+                None => format!("{:#x}=unavailable", entry.type_),
+            };
+        (code, list.iter().zip(&values).map(describe).collect::<Vec<_>>().join(" "))
+    }
+
+    /// The names of objects. Those that no step made, such as profiles, become `x0`, `x1` and so on.
+    fn names(&mut self, found: &[CK_OBJECT_HANDLE]) -> String {
+        let mut name_of = |handle: &CK_OBJECT_HANDLE| {
+            let known =
+                self.handles.iter().filter(|(name, known)| *known == handle && !name.starts_with('s'));
+            known.map(|(name, _)| name.clone()).max().unwrap_or_else(|| {
+                let name = format!("x{}", self.handles.keys().filter(|name| name.starts_with('x')).count());
+                self.handles.insert(name.clone(), *handle);
+                name
+            })
+        };
+        found.iter().map(&mut name_of).collect::<Vec<_>>().join(" ")
+    }
+}

@@ -1,0 +1,206 @@
+//! The program under test: a process that loads the module, executes each step that it receives, and reports the
+//! outcome. It knows nothing about the kind of its slot. This file has sessions, logins, threads and forks.
+
+use crate::operations::Signing;
+use crate::requests;
+use crate::step::{Step, code_name};
+use cryptoki_sys::*;
+use p256::ecdsa::VerifyingKey;
+use pkcs11_tests::{Module, PIN, RW, SO_PIN, call};
+use std::collections::HashMap;
+use std::io::{BufRead, BufReader, Write};
+use std::os::fd::AsFd;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::ptr::null_mut;
+
+/// What an undefined name stands for.
+const INVALID_HANDLE: CK_ULONG = 0x7fff_fff1;
+
+pub struct Program {
+    pub module: &'static Module,
+    config: PathBuf,
+    /// The handles of sessions and objects, by name. They stay here after they became invalid.
+    pub handles: HashMap<String, CK_ULONG>,
+    open_sessions: Vec<CK_SESSION_HANDLE>,
+    /// Signatures, ciphertexts, wrapped keys and saved states, by name.
+    pub outputs: HashMap<String, Vec<u8>>,
+    /// By the name of the private key.
+    pub public_keys: HashMap<String, VerifyingKey>,
+    /// By the name of the session or saved state, and whether the operation is message-based.
+    pub signing: HashMap<(String, bool), Signing>,
+    /// The distinct results of `probe` so far.
+    pub probes: Vec<Vec<u8>>,
+}
+
+/// Resets the token that `token_config` names, then executes the steps from standard input, which is a socket.
+pub fn run(token_config: &Path, config: &Path) {
+    let socket = UnixStream::from(std::io::stdin().as_fd().try_clone_to_owned().expect("standard input"));
+    let reply = |outcome: &str| (&socket).write_all(format!("{outcome}\n").as_bytes()).expect("the test");
+    let module = Box::leak(Box::new(Module::load()));
+    requests::reset_token(module, token_config);
+    module.initialize(config).expect("C_Initialize");
+    let mut program = Program::new(module, config);
+    let mut is_child = false;
+    // A step is sent only after the previous reply, so the buffer is empty at a fork.
+    for line in BufReader::new(&socket).lines() {
+        let step = Step(line.expect("a step"));
+        match step.function() {
+            "fork" => match fork_and_wait() {
+                None => {
+                    is_child = true;
+                    reply("CKR_OK");
+                }
+                Some(0) => reply("CKR_OK"),
+                Some(status) => reply(&format!("CRASH of the child, status {status:#x}")),
+            },
+            "exit" => break,
+            _ => reply(&program.execute_with_threads(&step)),
+        }
+    }
+    if is_child {
+        // SAFETY: ends the child without the parent's exit handlers.
+        unsafe { libc::_exit(0) };
+    }
+}
+
+/// Returns `None` in the child, and the child's wait status in the parent.
+fn fork_and_wait() -> Option<i32> {
+    // SAFETY: no other thread of the test runs between two steps.
+    let child = unsafe { libc::fork() };
+    assert!(child >= 0, "fork failed");
+    let mut status = -1;
+    // SAFETY: waits for our own child.
+    (child > 0).then(|| unsafe { libc::waitpid(child, &mut status, 0) }).map(|_| status)
+}
+
+impl Program {
+    fn new(module: &'static Module, config: &Path) -> Program {
+        Program {
+            module,
+            config: config.to_owned(),
+            handles: HashMap::new(),
+            open_sessions: Vec::new(),
+            outputs: HashMap::new(),
+            public_keys: HashMap::new(),
+            signing: HashMap::new(),
+            probes: Vec::new(),
+        }
+    }
+
+    /// The handle that an argument names. CK_INVALID_HANDLE if the step lacks the argument.
+    pub fn handle(&self, step: &Step, argument: &str) -> CK_ULONG {
+        let undefined = if step.has(argument) { INVALID_HANDLE } else { CK_INVALID_HANDLE };
+        self.handles.get(step.get(argument)).copied().unwrap_or(undefined)
+    }
+
+    /// `thread=1` executes the step on a new thread. `requests=N` lets two other threads serve N requests each: at
+    /// the same time, unless the order would decide an outcome.
+    fn execute_with_threads(&mut self, step: &Step) -> String {
+        let (module, count) = (self.module, step.number("requests"));
+        if step.has("thread") {
+            let step = step.without("thread");
+            return std::thread::scope(|scope| scope.spawn(|| self.execute_with_threads(&step)).join())
+                .expect("a thread");
+        }
+        if count == 0 {
+            return self.execute(step);
+        }
+        let (results, outcome) = if self.depends_on_other_threads(step) {
+            (requests::serve(module, count, || ()).0, self.execute(step))
+        } else {
+            requests::serve(module, count, || self.execute(step))
+        };
+        format!("{outcome} | {results}")
+    }
+
+    fn depends_on_other_threads(&self, step: &Step) -> bool {
+        match step.function() {
+            "C_Login" | "C_Logout" | "C_CloseAllSessions" | "C_GetTokenInfo" => true,
+            "C_Initialize" | "C_Finalize" => true,
+            "C_CloseSession" => self.open_sessions.len() <= 1,
+            "C_FindObjectsInit" | "search" => !step.has("label"),
+            _ => false,
+        }
+    }
+
+    pub fn execute(&mut self, step: &Step) -> String {
+        let (code, details) = (self.session_call(step))
+            .or_else(|| self.object_call(step))
+            .or_else(|| self.operation_call(step))
+            .unwrap_or_else(|| panic!("unknown step: {step}"));
+        format!("{} {details}", code_name(code)).trim_end().to_owned()
+    }
+
+    fn session_call(&mut self, step: &Step) -> Option<(CK_RV, String)> {
+        let (module, session) = (self.module, self.handle(step, "session"));
+        let code = match step.function() {
+            // The test restarts services meanwhile.
+            "restart" | "stop" | "start" | "idle" => CKR_OK,
+            "forget" => {
+                self.outputs.remove(step.get("output"));
+                CKR_OK
+            }
+            "C_Initialize" => self.initialize(),
+            "C_Finalize" => call!(module, C_Finalize, null_mut()),
+            "C_OpenSession" => self.open_session(step),
+            "C_CloseSession" => {
+                self.open_sessions.retain(|open| *open != session);
+                call!(module, C_CloseSession, session)
+            }
+            "C_CloseAllSessions" => {
+                self.open_sessions.clear();
+                call!(module, C_CloseAllSessions, 0)
+            }
+            "C_Login" => self.login(session, step),
+            "C_Logout" => call!(module, C_Logout, session),
+            "C_SessionCancel" => call!(module, C_SessionCancel, session, step.number("flags") as CK_FLAGS),
+            "C_GetSessionInfo" => {
+                let mut info = CK_SESSION_INFO::default();
+                let code = call!(module, C_GetSessionInfo, session, &mut info);
+                return Some((code, format!("state={} flags={}", info.state, info.flags)));
+            }
+            "C_GetTokenInfo" => {
+                let mut info = CK_TOKEN_INFO::default();
+                let code = call!(module, C_GetTokenInfo, 0, &mut info);
+                let (all, writing) = (info.ulSessionCount, info.ulRwSessionCount);
+                return Some((code, format!("sessions={all} read-write={writing} flags={:#x}", info.flags)));
+            }
+            _ => return None,
+        };
+        Some((code, String::new()))
+    }
+
+    fn initialize(&mut self) -> CK_RV {
+        let code = self.module.initialize(&self.config).err().unwrap_or(CKR_OK);
+        if code == CKR_OK {
+            // The values of earlier handles now mean nothing.
+            self.handles.clear();
+            self.open_sessions.clear();
+        }
+        code
+    }
+
+    fn open_session(&mut self, step: &Step) -> CK_RV {
+        let flags = match step.get("mode") {
+            "read-only" => CKF_SERIAL_SESSION,
+            "parallel" => CKF_RW_SESSION,
+            _ => RW,
+        };
+        let opened = self.module.session(flags).map(|session| {
+            self.handles.insert(step.get("as").to_owned(), session);
+            self.open_sessions.push(session);
+        });
+        opened.err().unwrap_or(CKR_OK)
+    }
+
+    fn login(&self, session: CK_SESSION_HANDLE, step: &Step) -> CK_RV {
+        let (user, pin) = match step.get("user") {
+            "so" => (CKU_SO, SO_PIN),
+            "context" => (CKU_CONTEXT_SPECIFIC, PIN),
+            _ => (CKU_USER, PIN),
+        };
+        let pin = if step.get("pin") == "wrong" { b"wrong-pin" } else { pin };
+        self.module.login(session, user, pin).err().unwrap_or(CKR_OK)
+    }
+}

@@ -1,0 +1,76 @@
+//! The program's other threads, which open one session for each request, and the token that they need.
+
+use crate::objects::secret_key;
+use crate::step::code_name;
+use cryptoki_sys::*;
+use pkcs11_tests::keys::{bytes, number, yes};
+use pkcs11_tests::params::mechanism;
+use pkcs11_tests::{Module, PIN, RW, Result, SO_PIN, call, check};
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::ptr::null_mut;
+use std::sync::Barrier;
+
+/// The label of the private token key that signs the requests.
+const KEY_LABEL: &[u8] = b"requests";
+
+/// Leaves only that key in the token, and resets the counts of wrong PINs. Opens the file itself, so that a faulty
+/// client cannot affect the next sequence.
+pub fn reset_token(module: &Module, config: &Path) {
+    module.initialize(config).expect("C_Initialize");
+    let session = module.session(RW).expect("C_OpenSession");
+    for (user, pin) in [(CKU_SO, SO_PIN), (CKU_USER, PIN)] {
+        call!(module, C_Logout, session);
+        module.login(session, user, pin).expect("C_Login");
+        for object in module.find(session, &[yes(CKA_TOKEN)]).expect("a search") {
+            // Profile objects and the other user's objects refuse.
+            let _ = module.destroy(session, object);
+        }
+    }
+    let more = [bytes(CKA_VALUE, &[7; 32]), bytes(CKA_LABEL, KEY_LABEL), yes(CKA_TOKEN), yes(CKA_PRIVATE)];
+    module.create(session, &[secret_key("hmac"), more.to_vec()].concat()).expect("the key for requests");
+    check(call!(module, C_Finalize, null_mut())).expect("C_Finalize");
+}
+
+/// Calls `meanwhile` while two threads serve `count` requests each. Returns the distinct results of the requests.
+pub fn serve<T>(module: &Module, count: usize, meanwhile: impl FnOnce() -> T) -> (String, T) {
+    let start = Barrier::new(3);
+    let work = || {
+        start.wait();
+        (0..count).map(|_| request(module).unwrap_or_else(code_name)).collect::<Vec<_>>()
+    };
+    std::thread::scope(|scope| {
+        let threads = [scope.spawn(work), scope.spawn(work)];
+        start.wait();
+        let result = meanwhile();
+        let results: BTreeSet<_> =
+            threads.into_iter().flat_map(|one| one.join().expect("a thread")).collect();
+        (Vec::from_iter(results).join(", "), result)
+    })
+}
+
+fn request(module: &Module) -> Result<String> {
+    let session = module.session(RW)?;
+    let result = sign_with_both_keys(module, session);
+    check(call!(module, C_CloseSession, session)).and(result)
+}
+
+fn sign_with_both_keys(module: &Module, session: CK_SESSION_HANDLE) -> Result<String> {
+    let template = [number(CKA_VALUE_LEN, 32), yes(CKA_SIGN), yes(CKA_VERIFY)];
+    let own = module.generate(session, CKM_GENERIC_SECRET_KEY_GEN, &template)?;
+    let mut mac = sign(module, session, own)?;
+    let Some(&key) = module.find(session, &[bytes(CKA_LABEL, KEY_LABEL)])?.first() else {
+        return Ok("no key".to_owned());
+    };
+    let signature = sign(module, session, key)?;
+    check(call!(module, C_VerifyInit, session, &mut mechanism(CKM_SHA256_HMAC), own))?;
+    check(call!(module, C_Verify, session, [1; 8].as_mut_ptr(), 8, mac.as_mut_ptr(), 32))?;
+    Ok(format!("signed {}", crate::operations::fingerprint(&signature)))
+}
+
+fn sign(module: &Module, session: CK_SESSION_HANDLE, key: CK_OBJECT_HANDLE) -> Result<[u8; 32]> {
+    let (mut mac, mut length) = ([0; 32], 32);
+    check(call!(module, C_SignInit, session, &mut mechanism(CKM_SHA256_HMAC), key))?;
+    check(call!(module, C_Sign, session, [1; 8].as_mut_ptr(), 8, mac.as_mut_ptr(), &mut length))?;
+    Ok(mac)
+}

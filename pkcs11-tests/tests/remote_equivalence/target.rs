@@ -1,0 +1,156 @@
+//! The slots that are compared: each has its own token, its services, and a program for each sequence.
+
+use crate::step::{Outcome, Step};
+use pkcs11_tests::network::{Host, answer, enroll};
+use pkcs11_tests::service::Service;
+use pkcs11_tests::{PIN, SWITCHES, allow, make_user};
+use std::io::{BufRead, BufReader, Write};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+/// Longer than a client waits for its service.
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
+
+enum Services {
+    None,
+    Socket(Option<Service>),
+    Hosts([Host; 2]),
+}
+
+pub struct Target {
+    pub name: String,
+    services: Services,
+    token_config: PathBuf,
+    program_config: PathBuf,
+    _folder: tempfile::TempDir,
+}
+
+impl Target {
+    /// `name` is `local`, `socket` or `hosts`; or `other-defaults`, a local slot that is deliberately not equivalent.
+    pub fn new(name: &str) -> Target {
+        let folder = tempfile::tempdir().expect("a temporary folder");
+        let config = folder.path().join("config.toml");
+        let defaults = if name == "other-defaults" { "defaults = \"softhsm2\"\n" } else { "" };
+        let kdf = "[slot.kdf]\nmemory_kib = 8192\npasses = 1\n";
+        std::fs::write(
+            &config,
+            format!("[[slot]]\npath = \"token.db\"\nmax_failures = 100\n{defaults}{kdf}"),
+        )
+        .expect("a configuration");
+        allow(&config, &SWITCHES);
+        answer(&config, &["cluster", "activate"]);
+        make_user(&config, "user", PIN);
+        let (program_config, services) = match name {
+            "local" | "other-defaults" => (config.clone(), Services::None),
+            "socket" => {
+                let service = Service::start(&config);
+                (service.client.clone(), Services::Socket(Some(service)))
+            }
+            "hosts" => {
+                let hosts = [Host::start(&config), Host::start(&config)];
+                (enroll(&hosts.each_ref(), "client", &[]), Services::Hosts(hosts))
+            }
+            _ => panic!("unknown target {name}: use local, socket or hosts"),
+        };
+        Target { name: name.to_owned(), services, token_config: config, program_config, _folder: folder }
+    }
+
+    pub fn is_remote(&self) -> bool {
+        !matches!(self.services, Services::None)
+    }
+
+    /// Starts all services, and a program that finds the token in its initial state.
+    pub fn start_program(&mut self) -> Process {
+        self.start_services();
+        let (ours, theirs) = UnixStream::pair().expect("a socket pair");
+        ours.set_read_timeout(Some(STEP_TIMEOUT)).expect("a timeout");
+        let child = Command::new(std::env::current_exe().expect("this program"))
+            .args(["--exact", "program_under_test", "--ignored", "--nocapture", "--test-threads=1"])
+            .env("EQUIVALENCE_TOKEN_CONFIG", &self.token_config)
+            .env("EQUIVALENCE_PROGRAM_CONFIG", &self.program_config)
+            .stdin(OwnedFd::from(theirs))
+            .stdout(Stdio::null())
+            .process_group(0)
+            .spawn()
+            .expect("a program");
+        Process { child, socket: BufReader::new(ours) }
+    }
+
+    /// Carries out `restart`, `stop` and `start`, with `host=0`, `1` or `both`. A stopped host stays down until the
+    /// next of these steps, so one host always runs. The only service at a socket is restarted at once.
+    pub fn apply(&mut self, step: &Step) {
+        if !matches!(step.function(), "restart" | "stop" | "start") {
+            return;
+        }
+        self.start_services();
+        let services = match &mut self.services {
+            _ if step.function() == "start" => return,
+            Services::None => return,
+            Services::Socket(service) => vec![service],
+            Services::Hosts(hosts) if step.get("host") == "both" => {
+                hosts.iter_mut().map(|host| &mut host.service).collect()
+            }
+            Services::Hosts(hosts) => vec![&mut hosts[step.number("host")].service],
+        };
+        let are_all_down = services.len() == 2 || step.function() == "restart";
+        for service in services.into_iter().filter_map(Option::take) {
+            service.signal(if step.get("signal") == "TERM" { libc::SIGTERM } else { libc::SIGKILL });
+            service.wait();
+        }
+        if are_all_down || matches!(self.services, Services::Socket(_)) {
+            self.start_services();
+        }
+    }
+
+    fn start_services(&mut self) {
+        match &mut self.services {
+            Services::None => {}
+            Services::Socket(service) => {
+                service.get_or_insert_with(|| Service::start(&self.token_config));
+            }
+            Services::Hosts(hosts) => {
+                hosts.iter_mut().filter(|host| host.service.is_none()).for_each(|host| host.restart(&[]));
+            }
+        }
+    }
+
+    /// Whether there are two hosts, and both have answered calls on connections that are still open.
+    pub fn uses_both_hosts(&self) -> bool {
+        let is_used = |host: &Host| host.service.is_some() && host.calls() > 0;
+        matches!(&self.services, Services::Hosts(hosts) if hosts.iter().all(is_used))
+    }
+}
+
+/// A running `program::run`. It is killed with its forked child when this is dropped.
+pub struct Process {
+    child: Child,
+    socket: BufReader<UnixStream>,
+}
+
+impl Process {
+    pub fn send(&mut self, step: &Step) {
+        // If the program has crashed, `receive` reports it.
+        let _ = self.socket.get_mut().write_all(format!("{step}\n").as_bytes());
+    }
+
+    pub fn receive(&mut self) -> Outcome {
+        let mut line = String::new();
+        Outcome(match self.socket.read_line(&mut line) {
+            Ok(0) => "CRASH of the program".to_owned(),
+            Ok(_) => line.trim_end().to_owned(),
+            Err(error) => format!("CRASH or hang of the program: {error}"),
+        })
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        // SAFETY: signals the process group of our own child, which has not been waited for.
+        unsafe { libc::kill(-(self.child.id() as i32), libc::SIGKILL) };
+        let _ = self.child.wait();
+    }
+}

@@ -1,0 +1,255 @@
+//! The generator's plans for cryptographic operations.
+
+use crate::generator::Generator;
+use crate::model::Model;
+use crate::step::{Purpose, Step, step};
+
+/// One operation from its Init to its result.
+#[derive(Clone)]
+pub struct Workload {
+    purpose: Purpose,
+    mechanism: &'static str,
+    key: String,
+    /// The `data` argument of each part.
+    parts: Vec<String>,
+    /// The name of the output; for a verification, of the signature.
+    output: String,
+}
+
+impl Workload {
+    fn init(&self, session: &str) -> Step {
+        let Workload { purpose, mechanism, key, .. } = self;
+        let init = step!("C_{purpose:?}Init session={session} mechanism={mechanism}");
+        if key.is_empty() { init } else { init.with("key", key) }
+    }
+
+    fn updates(&self, session: &str) -> Vec<Step> {
+        let is_cipher = matches!(self.purpose, Purpose::Encrypt | Purpose::Decrypt);
+        let update = |part| step!("C_{:?}Update session={session} data={part}", self.purpose);
+        let updates = self.parts.iter().map(update);
+        updates.map(|update| if is_cipher { update.with("as", &self.output) } else { update }).collect()
+    }
+
+    /// The last call: `C_SignFinal` for the suffix `Final`, and `C_Sign` for none.
+    fn last(&self, session: &str, suffix: &str) -> Step {
+        let result = if self.purpose == Purpose::Verify { "signature=@" } else { "as=" };
+        step!("C_{:?}{suffix} session={session} {result}{}", self.purpose, self.output)
+    }
+
+    fn in_parts(&self, session: &str) -> Vec<Step> {
+        [vec![self.init(session)], self.updates(session), vec![self.last(session, "Final")]].concat()
+    }
+}
+
+impl Generator {
+    /// Often the same Init as the last time in this session, which the client answers without a request.
+    pub fn operation(&mut self, model: &Model, session: &str) -> Vec<Step> {
+        if let Some((key, _)) = self.object(model, &["generated"]).filter(|_| self.percent(15)) {
+            return vec![step!("probe session={session} key={key}"); 2];
+        }
+        let is_usable =
+            |workload: &Workload| workload.key.is_empty() || model.objects.contains_key(&workload.key);
+        let last = self.last_workloads.get(session).cloned();
+        let chosen = match self.chance.below(100) {
+            0..35 if last.as_ref().is_some_and(is_usable) => last,
+            35..38 if last.is_some() => last,
+            38..60 if !self.reversible.is_empty() => self.reverse().filter(is_usable),
+            _ => {
+                let purpose =
+                    self.chance.one(&[Purpose::Sign, Purpose::Sign, Purpose::Encrypt, Purpose::Digest]);
+                self.workload(model, purpose)
+            }
+        };
+        let Some(mut workload) =
+            chosen.filter(|it| !self.is_planned(session, it.purpose) || self.percent(10))
+        else {
+            return Vec::new();
+        };
+        let mut plan = Vec::new();
+        for _ in 0..self.chance.one(&[1, 1, 2]) {
+            if workload.purpose != Purpose::Verify {
+                workload.output = self.name('v');
+            }
+            plan.extend(self.steps_of(&workload, model, session));
+        }
+        if matches!(workload.purpose, Purpose::Sign | Purpose::Encrypt) {
+            self.reversible.push(workload.clone());
+        }
+        self.last_workloads.insert(session.to_owned(), workload);
+        plan
+    }
+
+    fn steps_of(&mut self, workload: &Workload, model: &Model, session: &str) -> Vec<Step> {
+        let mut steps = match &workload.parts[..] {
+            [part] if self.percent(75) => {
+                vec![workload.init(session), workload.last(session, "").with("data", part)]
+            }
+            _ => workload.in_parts(session),
+        };
+        if workload.purpose == Purpose::Digest
+            && let Some((key, _)) = self.object(model, &["aes", "hmac"]).filter(|_| self.percent(35))
+        {
+            steps = workload.in_parts(session);
+            steps.insert(1, step!("C_DigestKey session={session} key={key}"));
+        }
+        self.add_context_login(&mut steps, model, session);
+        steps
+    }
+
+    /// Under CKA_ALWAYS_AUTHENTICATE, the PIN comes right after the Init, later, or only when the token asks.
+    fn add_context_login(&mut self, steps: &mut Vec<Step>, model: &Model, session: &str) {
+        if model.objects.get(steps[0].get("key")).is_some_and(|key| key.always_authenticate)
+            && self.percent(60)
+        {
+            let position = if self.percent(70) { 1 } else { self.chance.below(steps.len() + 1) };
+            let pin = if self.percent(10) { " pin=wrong" } else { "" };
+            steps.insert(position, step!("C_Login session={session} user=context{pin}"));
+        }
+    }
+
+    fn part(&mut self) -> String {
+        if self.percent(4) { 70_000 } else { self.chance.one(&[0, 5, 16, 16, 33, 100, 1000]) }.to_string()
+    }
+
+    /// A digest, signature or encryption.
+    fn workload(&mut self, model: &Model, purpose: Purpose) -> Option<Workload> {
+        let (key, mechanism) = match purpose {
+            Purpose::Digest => (String::new(), "sha256"),
+            Purpose::Encrypt => {
+                let mechanism = self.chance.one(&["cbc", "cbc", "cbc-other-iv", "ctr", "gcm"]);
+                (self.object(model, &["aes"])?.0.clone(), mechanism)
+            }
+            _ => match self.object(model, &["aes", "hmac", "ec"])? {
+                (key, object) if object.kind == "aes" => (key.clone(), "cmac"),
+                (key, object) if object.kind == "hmac" => (key.clone(), "hmac"),
+                (key, _) => (key.clone(), "ecdsa"),
+            },
+        };
+        let parts = (0..self.chance.one(&[1, 1, 2, 3])).map(|_| self.part()).collect();
+        Some(Workload { purpose, mechanism, key, parts, output: self.name('v') })
+    }
+
+    /// Verifies or decrypts a recent output.
+    fn reverse(&mut self) -> Option<Workload> {
+        let recent: Vec<_> = self.reversible.iter().rev().take(4).cloned().collect();
+        let done = self.pick(recent)?;
+        Some(self.reverse_of(done))
+    }
+
+    fn reverse_of(&mut self, done: Workload) -> Workload {
+        if done.purpose == Purpose::Sign {
+            let key = if done.mechanism == "ecdsa" { format!("{}.public", done.key) } else { done.key };
+            return Workload { purpose: Purpose::Verify, key, ..done };
+        }
+        let halves: &[_] = if self.percent(50) { &[""] } else { &[" half=1", " half=2"] };
+        let parts = halves.iter().map(|half| format!("@{}{half}", done.output)).collect();
+        Workload { purpose: Purpose::Decrypt, parts, output: self.name('v'), ..done }
+    }
+
+    /// Encrypts while digesting or signing, and then reverses both.
+    pub fn dual_operation(&mut self, model: &Model, session: &str) -> Vec<Step> {
+        let purpose = self.chance.one(&[Purpose::Digest, Purpose::Sign]);
+        let Some((mut other, mut cipher)) =
+            self.workload(model, purpose).zip(self.workload(model, Purpose::Encrypt))
+        else {
+            return Vec::new();
+        };
+        let mut plan = Vec::new();
+        let reverse =
+            if purpose == Purpose::Sign { "C_DecryptVerifyUpdate" } else { "C_DecryptDigestUpdate" };
+        cipher.mechanism = self.chance.one(&["ctr", "ctr", "cbc"]);
+        for function in [&format!("C_{purpose:?}EncryptUpdate"), reverse] {
+            plan.extend([other.init(session), cipher.init(session)]);
+            let update = |part| step!("{function} session={session} data={part} as={}", cipher.output);
+            plan.extend(cipher.parts.iter().map(update));
+            plan.extend([cipher.last(session, "Final"), other.last(session, "Final")]);
+            cipher = self.reverse_of(cipher);
+            if purpose == Purpose::Sign {
+                other = self.reverse_of(other);
+            }
+        }
+        plan
+    }
+
+    /// Signs or encrypts one message whole and one in parts, and then verifies or decrypts the first.
+    pub fn message_operation(&mut self, model: &Model, session: &str) -> Vec<Step> {
+        let purpose = self.chance.one(&[Purpose::Sign, Purpose::Encrypt]);
+        let Some(workload) = self.workload(model, purpose) else { return Vec::new() };
+        let mechanism = if purpose == Purpose::Sign { workload.mechanism } else { "gcm-messages" };
+        let (key, first, second, data) =
+            (workload.key.clone(), workload.output.clone(), self.name('v'), self.part());
+        let mut plan = vec![
+            step!("C_Message{purpose:?}Init mechanism={mechanism} key={key}"),
+            step!("C_{purpose:?}Message iv=1 data={data} as={first}"),
+            step!("C_{purpose:?}MessageBegin iv=2"),
+            step!("C_{purpose:?}MessageNext iv=2 data={} as={second}", self.part()),
+            step!("C_{purpose:?}MessageNext iv=2 data=16 last=1 as={second}"),
+            step!("C_Message{purpose:?}Final"),
+        ];
+        self.add_context_login(&mut plan, model, session);
+        let Workload { purpose: reverse, key, output, .. } = self.reverse_of(workload);
+        plan.push(step!("C_Message{reverse:?}Init mechanism={mechanism} key={key}"));
+        if purpose == Purpose::Sign {
+            plan.push(step!("C_VerifyMessage data={data} signature=@{first}"));
+        } else {
+            plan.extend([
+                step!("C_DecryptMessage iv=1 data=@{first} tag=@{first}.tag as={output}"),
+                step!("C_DecryptMessageBegin iv=2 tag=@{second}.tag"),
+                step!("C_DecryptMessageNext iv=2 data=@{second} tag=@{second}.tag last=1 as={output}"),
+            ]);
+        }
+        plan.push(step!("C_Message{reverse:?}Final"));
+        plan.iter().map(|step| step.with("session", session)).collect()
+    }
+
+    /// Saves an operation halfway and finishes it twice, or restores an earlier state.
+    pub fn save_and_restore(&mut self, model: &Model, session: &str) -> Vec<Step> {
+        if let Some(state) = self.pick(&model.saved_states).filter(|_| self.percent(40)) {
+            let mut plan = vec![step!("C_SetOperationState session={session} data=@{}", state.name)];
+            for (purpose, operation) in &state.operations {
+                if let Some(key) = operation.keys.first().filter(|_| *purpose != Purpose::Digest) {
+                    plan[0] = plan[0].with("key", key);
+                }
+                if matches!(purpose, Purpose::Digest | Purpose::Sign) {
+                    plan.push(step!("C_{purpose:?}Final session={session} as={}", self.name('v')));
+                }
+            }
+            return plan;
+        }
+        let purpose = self.chance.one(&[Purpose::Digest, Purpose::Sign]);
+        let Some(workload) = self.workload(model, purpose) else { return Vec::new() };
+        let (state, other) =
+            (self.name('v'), self.pick(model.sessions.keys()).map_or(session, String::as_str));
+        let mut plan = workload.in_parts(session);
+        plan.insert(2, step!("C_GetOperationState session={session} as={state}"));
+        plan.push(step!("C_SetOperationState session={other} data=@{state} key={}", workload.key));
+        plan.extend(workload.in_parts(other).into_iter().skip(1));
+        plan
+    }
+
+    /// A call for an operation that probably does not run.
+    pub fn stray_call(&mut self, _: &Model, session: &str) -> Vec<Step> {
+        let call = self.chance.one(&[
+            "C_SignUpdate data=5",
+            "C_DigestUpdate data=5",
+            "C_VerifyUpdate data=5",
+            "C_EncryptUpdate data=16",
+            "C_SignEncryptUpdate data=16",
+            "C_Sign data=5",
+            "C_SignFinal",
+            "C_DigestFinal",
+            "C_DecryptFinal",
+            "C_VerifyFinal signature=32",
+            "C_SignMessage data=5",
+            "C_MessageEncryptFinal",
+            "C_SignInit mechanism=null",
+            "C_DigestInit mechanism=sha256",
+            "C_GetOperationState",
+            "C_SetOperationState data=100",
+            "C_FindObjects count=2",
+            "C_FindObjectsFinal",
+            "C_Login user=context",
+        ]);
+        vec![step!("{call} session={session} as={}", self.name('v'))]
+    }
+}
