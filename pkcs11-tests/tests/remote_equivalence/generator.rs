@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, VecDeque};
 type Action = fn(&mut Generator, &Model, &str) -> Vec<Step>;
 
 /// Each action's name for `EQUIVALENCE_WITHOUT`, and its weight.
-const ACTIONS: [(&str, usize, Action); 18] = [
+const ACTIONS: [(&str, usize, Action); 19] = [
     ("open", 6, |generator, _, _| vec![generator.open()]),
     ("close", 6, Generator::close),
     ("login", 5, Generator::login),
@@ -22,6 +22,7 @@ const ACTIONS: [(&str, usize, Action); 18] = [
     ("read", 6, Generator::read),
     ("search", 8, Generator::search),
     ("operation", 30, Generator::operation),
+    ("interference", 8, Generator::interference),
     ("dual", 3, Generator::dual_operation),
     ("messages", 4, Generator::message_operation),
     ("state", 5, Generator::save_and_restore),
@@ -146,7 +147,7 @@ impl Generator {
             .any(|step| step.get("session") == session && step.purposes().contains(&purpose))
     }
 
-    fn is_enabled(&self, name: &str) -> bool {
+    pub fn is_enabled(&self, name: &str) -> bool {
         !self.disabled.iter().any(|disabled| disabled == name)
     }
 

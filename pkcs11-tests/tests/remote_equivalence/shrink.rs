@@ -25,10 +25,12 @@ pub fn shrink(targets: &mut [Target], mut shortest: Difference, limit: Duration)
             .is_some()
     };
     // Whole classes of steps first: restarts and threads make each attempt slow.
-    let simplifications: [fn(&Step) -> Option<Step>; 4] = [
+    let simplifications: [fn(&Step) -> Option<Step>; 5] = [
         |step| Some(step.without("requests").without("thread")),
         |step| (!matches!(step.function(), "restart" | "stop" | "start")).then(|| step.clone()),
         |step| (!matches!(step.function(), "fork" | "exit")).then(|| step.clone()),
+        // Which host a client prefers is random, so this makes a failure repeatable.
+        |step| Some(if step.has("host") { step.with("host", "both") } else { step.clone() }),
         |step| step.purposes().is_empty().then(|| step.clone()),
     ];
     for simplify in simplifications {

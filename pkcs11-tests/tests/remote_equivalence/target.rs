@@ -32,7 +32,9 @@ pub struct Target {
 impl Target {
     /// `name` is `local`, `socket` or `hosts`; or `other-defaults`, a local slot that is deliberately not equivalent.
     pub fn new(name: &str) -> Target {
-        let folder = tempfile::tempdir().expect("a temporary folder");
+        // On a disk, half of the time would go to fsync.
+        let folder = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir());
+        let folder = folder.expect("a temporary folder");
         let config = folder.path().join("config.toml");
         let defaults = if name == "other-defaults" { "defaults = \"softhsm2\"\n" } else { "" };
         let kdf = "[slot.kdf]\nmemory_kib = 8192\npasses = 1\n";

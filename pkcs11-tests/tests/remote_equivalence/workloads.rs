@@ -79,6 +79,39 @@ impl Generator {
         plan
     }
 
+    /// Runs an operation twice, and takes its key away before or during the second run. An answer that the client
+    /// gave in advance is then wrong.
+    pub fn interference(&mut self, model: &Model, session: &str) -> Vec<Step> {
+        let purpose = self.chance.one(&[Purpose::Sign, Purpose::Sign, Purpose::Encrypt]);
+        let Some(workload) = self.workload(model, purpose).filter(|_| !self.is_planned(session, purpose))
+        else {
+            return Vec::new();
+        };
+        let (key, owner) = (&workload.key, model.objects[&workload.key].session.as_deref());
+        let other = self.pick(model.sessions.keys()).map_or(session, String::as_str);
+        let set = |usage| step!("C_SetAttributeValue session={other} key={key} sign={usage} encrypt={usage}");
+        let set = |usage| set(usage).without(if purpose == Purpose::Sign { "encrypt" } else { "sign" });
+        let mut events = match (self.chance.below(5), owner) {
+            (0, _) => vec![step!("C_DestroyObject session={other} key={key}")],
+            (1, _) => vec![step!("C_Logout session={other}"), step!("C_Login session={other} user=user")],
+            (2 | 3, Some(owner)) if owner != session && self.is_enabled("close") => {
+                vec![step!("C_CloseSession session={owner}")]
+            }
+            _ => vec![set(0), set(1)],
+        };
+        if self.is_enabled("restart") && self.percent(15) {
+            events.insert(self.chance.below(events.len() + 1), step!("restart host=both signal=KILL"));
+        }
+        let mut second = workload.in_parts(session);
+        let mut position = 0;
+        for event in events {
+            position += self.chance.below(second.len() - position);
+            second.insert(position, event);
+            position += 1;
+        }
+        [self.steps_of(&workload, model, session), second].concat()
+    }
+
     fn steps_of(&mut self, workload: &Workload, model: &Model, session: &str) -> Vec<Step> {
         let mut steps = match &workload.parts[..] {
             [part] if self.percent(75) => {
