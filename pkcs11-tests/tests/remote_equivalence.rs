@@ -78,9 +78,7 @@ fn random_calls_have_the_same_outcomes_through_a_service() {
     let seeds = (0..).take_while(|seed| *seed < FIXED_SEEDS || Instant::now() < deadline);
     let coverage = explore(&mut targets, seeds);
     print_coverage(&coverage);
-    if list("EQUIVALENCE_WITHOUT", "").is_empty() {
-        check_coverage(&coverage);
-    }
+    assert!(coverage["CKR_OK"] * 10 >= coverage["steps"] * 6, "fewer than 60% of the calls succeed");
 }
 
 #[test]
@@ -127,9 +125,14 @@ fn the_manual_and_the_test_know_the_same_differences() {
     assert_eq!(allowed::documented(), allowed::ROWS.map(|(identifier, _)| identifier));
 }
 
+/// Coverage is checked here because it is deterministic: at a service, a tolerated difference alters the later steps.
 #[test]
-fn two_local_slots_agree() {
-    explore(&mut ["local", "local"].map(Target::new), 0..2);
+fn two_local_slots_agree_and_the_fixed_seeds_cover_all_actions() {
+    let coverage = explore(&mut ["local", "local"].map(Target::new), 0..FIXED_SEEDS);
+    let functions = REQUIRED_FUNCTIONS.split(' ').map(|function| format!("{function} CKR_OK"));
+    let required = functions.chain(REQUIRED_SITUATIONS.split(", ").map(str::to_owned));
+    let missing: Vec<_> = required.filter(|what| !coverage.contains_key(what)).collect();
+    assert!(missing.is_empty(), "the sequences never reached: {missing:?}");
 }
 
 #[test]
@@ -215,13 +218,4 @@ fn repeat_command(seed: u64) -> String {
 fn print_coverage(coverage: &Coverage) {
     let counts: Vec<_> = coverage.iter().map(|(what, count)| format!("{what}: {count}")).collect();
     println!("{}", counts.join(", "));
-}
-
-/// Fails if the generator no longer reaches what the test is for.
-fn check_coverage(coverage: &Coverage) {
-    let functions = REQUIRED_FUNCTIONS.split(' ').map(|function| format!("{function} CKR_OK"));
-    let required = functions.chain(REQUIRED_SITUATIONS.split(", ").map(str::to_owned));
-    let missing: Vec<_> = required.filter(|what| !coverage.contains_key(what)).collect();
-    assert!(missing.is_empty(), "the sequences never reached: {missing:?}");
-    assert!(coverage["CKR_OK"] * 10 >= coverage["steps"] * 6, "fewer than 60% of the calls succeed");
 }

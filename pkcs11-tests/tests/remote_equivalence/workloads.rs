@@ -1,7 +1,7 @@
 //! The generator's plans for cryptographic operations.
 
 use crate::generator::Generator;
-use crate::model::Model;
+use crate::model::{Model, Object};
 use crate::step::{Purpose, Step, step};
 
 /// One operation from its Init to its result.
@@ -53,10 +53,9 @@ impl Generator {
         let chosen = match self.chance.below(100) {
             0..35 if last.as_ref().is_some_and(is_usable) => last,
             35..38 if last.is_some() => last,
-            38..60 if !self.reversible.is_empty() => self.reverse().filter(is_usable),
+            38..65 if self.reversible.iter().any(is_usable) => self.reverse(is_usable),
             _ => {
-                let purpose =
-                    self.chance.one(&[Purpose::Sign, Purpose::Sign, Purpose::Encrypt, Purpose::Digest]);
+                let purpose = self.chance.one(&[Purpose::Sign, Purpose::Encrypt, Purpose::Digest]);
                 self.workload(model, purpose)
             }
         };
@@ -152,7 +151,7 @@ impl Generator {
                 let mechanism = self.chance.one(&["cbc", "cbc", "cbc-other-iv", "ctr", "gcm"]);
                 (self.object(model, &["aes"])?.0.clone(), mechanism)
             }
-            _ => match self.object(model, &["aes", "hmac", "ec"])? {
+            _ => match self.signing_key(model)? {
                 (key, object) if object.kind == "aes" => (key.clone(), "cmac"),
                 (key, object) if object.kind == "hmac" => (key.clone(), "hmac"),
                 (key, _) => (key.clone(), "ecdsa"),
@@ -162,9 +161,16 @@ impl Generator {
         Some(Workload { purpose, mechanism, key, parts, output: self.name('v') })
     }
 
+    /// Prefers keys with CKA_ALWAYS_AUTHENTICATE, whose operations have the most states.
+    fn signing_key<'a>(&mut self, model: &'a Model) -> Option<(&'a String, &'a Object)> {
+        let preferred = self.pick(model.objects.iter().filter(|(_, key)| key.always_authenticate));
+        preferred.filter(|_| self.percent(30)).or_else(|| self.object(model, &["aes", "hmac", "ec"]))
+    }
+
     /// Verifies or decrypts a recent output.
-    fn reverse(&mut self) -> Option<Workload> {
-        let recent: Vec<_> = self.reversible.iter().rev().take(4).cloned().collect();
+    fn reverse(&mut self, is_usable: impl Fn(&Workload) -> bool) -> Option<Workload> {
+        let recent: Vec<_> =
+            self.reversible.iter().rev().filter(|done| is_usable(done)).take(4).cloned().collect();
         let done = self.pick(recent)?;
         Some(self.reverse_of(done))
     }
