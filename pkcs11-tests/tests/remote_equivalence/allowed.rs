@@ -47,9 +47,8 @@ pub fn tolerance(model: &Model, step: &Step, local: &Outcome, remote: &Outcome) 
     }
     let is_context_login = step.get("user") == "context";
     let is_saving = step.function() == "C_GetOperationState";
-    if local == "CKR_OPERATION_NOT_INITIALIZED" && !is_context_login {
-        return None;
-    }
+    // Only `lost-key` covers an operation that has ended in the local slot, too: by a logout.
+    let has_ended_locally = local == "CKR_OPERATION_NOT_INITIALIZED" && !is_context_login;
     // An operation that has ended does not block the next one, and cannot be saved.
     let shows_end = step.begins_operation() && (local, remote) == ("CKR_OPERATION_ACTIVE", "CKR_OK")
         || is_saving && remote == "CKR_OPERATION_NOT_INITIALIZED";
@@ -57,7 +56,8 @@ pub fn tolerance(model: &Model, step: &Step, local: &Outcome, remote: &Outcome) 
     let operations = model.sessions.get(step.get("session"))?.operations.iter();
     let concerned =
         operations.filter(|(purpose, _)| is_context_login || is_saving || purposes.contains(purpose));
-    let mut losses = concerned.flat_map(|(_, operation)| losses(operation));
+    let losses = concerned.flat_map(|(_, operation)| losses(operation));
+    let mut losses = losses.filter(|(row, _)| !has_ended_locally || *row == LOST_KEY);
     losses.find(|(_, codes)| shows_end || codes.contains(&remote)).map(|(row, _)| row)
 }
 

@@ -161,6 +161,9 @@ impl Program {
         let mut list: Vec<_> = kinds.iter().zip(&mut values).map(entry).collect();
         let count = list.len() as CK_ULONG;
         let code = call!(self.module, C_GetAttributeValue, session, object, list.as_mut_ptr(), count);
+        if matches!(code, CKR_SESSION_HANDLE_INVALID | CKR_OBJECT_HANDLE_INVALID) {
+            return (code, String::new());
+        }
         let describe =
             |(entry, value): (&CK_ATTRIBUTE, &[u8; 32])| match value.get(..entry.ulValueLen as usize) {
                 Some(value) => format!("{:#x}={}", entry.type_, fingerprint(value)),

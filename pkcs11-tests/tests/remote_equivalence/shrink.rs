@@ -1,7 +1,7 @@
 //! Reduces a failing sequence by delta debugging, and prints it.
 
 use crate::comparison::{Difference, replay};
-use crate::step::Step;
+use crate::step::{Outcome, Step};
 use crate::target::Target;
 use std::fmt;
 use std::time::{Duration, Instant};
@@ -41,6 +41,17 @@ pub fn shrink(targets: &mut [Target], mut shortest: Difference, limit: Duration)
     let mut steps = shortest.steps();
     steps.retain(|step| step.purposes().is_empty() || step.get("session") == session);
     attempt(&mut shortest, &steps);
+    // Then the steps that should have changed nothing.
+    let has_no_effect: [fn(&Step, &Outcome) -> bool; 2] = [
+        |_, outcome| !outcome.is_ok(),
+        |step, _| step.function().starts_with("C_Get") && !step.has("as") || step.has("buffer"),
+    ];
+    for is_removable in has_no_effect {
+        let (last, earlier) = shortest.history.split_last().expect("a step that differed");
+        let kept = earlier.iter().filter(|(step, outcome)| !is_removable(step, outcome)).chain([last]);
+        let steps: Vec<_> = kept.map(|(step, _)| step.clone()).collect();
+        attempt(&mut shortest, &steps);
+    }
 
     let mut chunk = shortest.history.len().div_ceil(2);
     loop {
