@@ -48,10 +48,13 @@ use std::time::{Duration, Instant};
 use step::{Step, step};
 use target::Target;
 
-const FIXED_SEEDS: u64 = 8;
+/// The seeds that always run through services. Each costs one to two seconds of CPU time in a debug build.
+const FIXED_SEEDS: u64 = 3;
+/// The seeds that must reach all required functions and situations.
+const COVERAGE_SEEDS: u64 = 8;
 const STEPS_PER_SEQUENCE: usize = 300;
 
-/// The fixed seeds must call each of these successfully.
+/// The coverage seeds must call each of these successfully.
 const REQUIRED_FUNCTIONS: &str = "C_OpenSession C_CloseSession C_CloseAllSessions C_Login C_Logout C_GetSessionInfo \
     C_GetTokenInfo C_CreateObject C_GenerateKey C_GenerateKeyPair C_UnwrapKey C_DeriveKey C_CopyObject \
     C_SetAttributeValue C_GetAttributeValue C_DestroyObject C_FindObjects C_Digest C_DigestKey C_DigestFinal C_Sign \
@@ -127,8 +130,8 @@ fn the_manual_and_the_test_know_the_same_differences() {
 
 /// Coverage is checked here because it is deterministic: at a service, a tolerated difference alters the later steps.
 #[test]
-fn two_local_slots_agree_and_the_fixed_seeds_cover_all_actions() {
-    let coverage = explore(&mut ["local", "local"].map(Target::new), 0..FIXED_SEEDS);
+fn two_local_slots_agree_and_the_generator_covers_all_actions() {
+    let coverage = explore(&mut ["local", "local"].map(Target::new), 0..COVERAGE_SEEDS);
     let functions = REQUIRED_FUNCTIONS.split(' ').map(|function| format!("{function} CKR_OK"));
     let required = functions.chain(REQUIRED_SITUATIONS.split(", ").map(str::to_owned));
     let missing: Vec<_> = required.filter(|what| !coverage.contains_key(what)).collect();
