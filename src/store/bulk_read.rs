@@ -4,14 +4,17 @@
 //! has 24 of them. If a list did this for each record, its time would grow faster than the token.
 
 use super::rows::{keys_of, terms_of};
-use super::search::select;
-use super::{Id, Kind, ReadRecords, RecordRow, Store, digest};
+use super::search::select_with_row;
+use super::{Id, Kind, ReadRecords, RecordRow, RowId, Store, digest};
 use crate::error::{Error, Result};
 use rusqlite::Connection;
 
 /// How many records are read in one transaction. A deletion waits for readers, and should not have to wait for a whole
 /// list.
 const AT_ONCE: usize = 1000;
+
+/// The result of reading one record.
+type Loaded = Result<Option<(RecordRow, RowId)>>;
 
 impl Store {
     /// Passes the records of a kind with these ids to `take`, in the order of their buckets: `None` for one that is not
@@ -20,7 +23,7 @@ impl Store {
         &self,
         kind: Kind,
         mut ids: Vec<Id>,
-        take: &mut dyn FnMut(Id, Result<Option<RecordRow>>) -> Result<()>,
+        take: &mut dyn FnMut(Id, Loaded) -> Result<()>,
     ) -> Result<()> {
         ids.sort_unstable_by_key(|id| (digest::bucket(*id), id.0));
         let mut checked = None;
@@ -45,19 +48,19 @@ impl Store {
         kind: Kind,
         id: Id,
         checked: &mut Option<(u16, Result<()>)>,
-    ) -> Result<Option<RecordRow>> {
+    ) -> Loaded {
         let bucket = digest::bucket(id);
         match checked {
             Some((last, whole)) if *last == bucket => *whole,
             _ => checked.insert((bucket, digest::check_bucket(connection, id))).1,
         }?;
-        let Some((record, element)) = select(connection, kind, id)? else {
+        let Some((record, element, row_id)) = select_with_row(connection, kind, id)? else {
             digest::check_absent(connection, kind, id)?;
             return Ok(None);
         };
         let row = RecordRow { keys: keys_of(connection, id)?, terms: terms_of(connection, id)?, record };
         digest::check_element_of(&self.keys, &row, &element)?;
-        Ok(Some(row))
+        Ok(Some((row, row_id)))
     }
 
     /// All records of a kind; `DeviceError` if one was altered.
@@ -65,7 +68,7 @@ impl Store {
         let ids = self.list(kind)?.into_iter().map(|header| header.id).collect();
         let mut rows = Vec::new();
         self.load_many(kind, ids, &mut |_, row| {
-            rows.extend(row?);
+            rows.extend(row?.map(|(row, _)| row));
             Ok(())
         })?;
         Ok(rows)

@@ -65,6 +65,7 @@ pub use reserve::free_space;
 pub use ring::{Mark, Ring};
 pub use rows::{Check, Identity, RecordRow, Row};
 pub use seals::{Rotation, SealInfo, SealState};
+pub use search::RowId;
 pub use wrapping::{Opened, Wrapping};
 
 use crate::crypto::Secret;
@@ -77,7 +78,7 @@ use record::{HEADER, header};
 use reopening::Link;
 use rusqlite::Connection;
 use seal::Keys;
-use search::{find, select};
+use search::{find, select, select_with_row};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU32, Ordering};
 use std::time::Duration;
 use writing::Writer;
@@ -91,6 +92,9 @@ pub struct Changes {
     /// The change log does not reach back to that point: discard everything that was cached.
     pub reset: bool,
 }
+
+/// A record, its row, and its data key as wrapped for one holder, if there is one.
+pub type RecordWithKey = (Record, RowId, Option<Vec<u8>>);
 
 /// What a transaction survives once it has returned Ok.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -198,16 +202,16 @@ impl Store {
         }
     }
 
-    fn load_in(&self, connection: &Connection, kind: Kind, id: Id) -> Result<Option<Record>> {
-        let record = select(connection, kind, id)?;
+    fn load_in(&self, connection: &Connection, kind: Kind, id: Id) -> Result<Option<(Record, RowId)>> {
+        let record = select_with_row(connection, kind, id)?;
         digest::check_bucket(connection, id)?;
         self.check_root(connection)?;
-        let Some((record, element)) = record else {
+        let Some((record, element, row)) = record else {
             digest::check_absent(connection, kind, id)?;
             return Ok(None);
         };
         digest::check_element(connection, &self.keys, &record, &element)?;
-        Ok(Some(record))
+        Ok(Some((record, row)))
     }
 
     /// Compares the root of the state digest with all buckets, unless this root was the last one compared.
@@ -224,17 +228,20 @@ impl Store {
         Ok(())
     }
 
-    /// As `load`, together with the data key as wrapped for a holder.
-    pub fn load_with_key(&self, kind: Kind, id: Id, holder: Id) -> Result<Option<(Record, Option<Vec<u8>>)>> {
+    /// As `load`, together with the record's row and the data key as wrapped for a holder.
+    pub fn load_with_key(&self, kind: Kind, id: Id, holder: Id) -> Result<Option<RecordWithKey>> {
         self.read(|connection| {
             let record = self.load_in(connection, kind, id)?;
-            record.map(|record| Ok((record, change::load_key(connection, id, holder)?))).transpose()
+            record
+                .map(|(record, row)| Ok((record, row, change::load_key(connection, id, holder)?)))
+                .transpose()
         })
     }
 
-    /// The objects of which a user has the data key, and how long the encrypted key is.
-    pub fn lengths_of_keys(&self, holder: Id) -> Result<Vec<(Id, usize)>> {
-        self.read(|connection| change::lengths_of_keys(connection, holder))
+    /// A user's private objects in two lists, each by [`RowId`]. The first has those that the user owns and whose wrapped
+    /// data key is `own_length` bytes long. The second has the user's other objects, and those with the term `shared`.
+    pub fn objects_of(&self, user: Id, own_length: usize, shared: &Term) -> Result<(Vec<Id>, Vec<Id>)> {
+        self.read(|connection| search::objects_of(connection, &self.keys, user, own_length, shared))
     }
 
     /// As `find`, but gives only the ids. Takes half the time when there are very many.
@@ -307,7 +314,7 @@ impl Source for Store {
 
 impl ReadRecords for Store {
     fn load(&self, kind: Kind, id: Id) -> Result<Option<Record>> {
-        self.read(|connection| self.load_in(connection, kind, id))
+        Ok(self.read(|connection| self.load_in(connection, kind, id))?.map(|(record, _)| record))
     }
 
     fn open_body(&self, record: &Record, key: BodyKey<'_>) -> Result<Secret> {

@@ -136,6 +136,11 @@ impl Change<'_> {
     pub fn adopt(&mut self, new: &RecordRow) -> Result<()> {
         let Header { kind, id, .. } = new.record.header;
         match present(self.connection, id)? {
+            // The row itself is replaced below, and keeps its rowid.
+            Some(old) if old.kind == kind => {
+                self.touch(kind, id)?;
+                self.erase_keys_and_terms(id)?;
+            }
             Some(old) => {
                 self.touch(old.kind, id)?;
                 self.erase(old.kind, id)?;

@@ -7,7 +7,7 @@
 use super::connection::{self, sql};
 use super::digest::{self, State, Sum};
 use super::seal::{self, Keys};
-use super::{BodyKey, Change, GATE, HEADER, Id, Record, Ring, Store, Term, Wrapping, header, log};
+use super::{BodyKey, Change, GATE, HEADER, Id, Kind, Record, Ring, Store, Term, Wrapping, header, log};
 use crate::audit::Tip;
 use crate::config::SlotConfig;
 use crate::crypto::Secret;
@@ -147,10 +147,19 @@ impl Store {
         let identity = Identity { token: self.keys.token, ring: self.keys.ring().clone(), state };
         let mut check = Check::new(&identity)?;
         take(Row::Identity(identity))?;
-        self.export_records(connection, &mut |row| {
-            check.record(&row)?;
-            take(Row::Record(row))
-        })?;
+        // By kind, and objects by rowid: a restored token returns search results in the same order. One query for all
+        // of this would sort the whole token in memory.
+        let object = Kind::Object as u8;
+        for selection in [
+            format!("kind < {object} ORDER BY kind, id"),
+            format!("+kind = {object} ORDER BY rowid"),
+            format!("kind > {object} ORDER BY kind, id"),
+        ] {
+            self.export_records(connection, &selection, &mut |row| {
+                check.record(&row)?;
+                take(Row::Record(row))
+            })?;
+        }
         log::export_lines(connection, &mut |sequence, body| {
             check.line(sequence, &body)?;
             take(Row::Line(sequence, body))
@@ -161,9 +170,10 @@ impl Store {
     fn export_records(
         &self,
         connection: &Connection,
+        selection: &str,
         take: &mut dyn FnMut(RecordRow) -> Result<()>,
     ) -> Result<()> {
-        let query = format!("SELECT {HEADER}, body, element FROM records ORDER BY kind, id");
+        let query = format!("SELECT {HEADER}, body, element FROM records WHERE {selection}");
         let mut statement = connection.prepare(&query).map_err(sql)?;
         let mut rows = statement.query([]).map_err(sql)?;
         while let Some(row) = rows.next().map_err(sql)? {

@@ -7,15 +7,29 @@ use super::record::{HEADER, header};
 use super::seal::Keys;
 use super::{Header, Id, Kind, Record, Term};
 use crate::error::{Error, Result};
-use rusqlite::{Connection, OptionalExtension, Row, params};
+use rusqlite::{Connection, OptionalExtension, Params, Row, params};
+use std::collections::HashSet;
+
+/// SQLite's rowid of a record: the order in which records were added to this file. It stays the same when a record is
+/// modified. It is not authenticated, and another host of a cluster has other values.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RowId(i64);
 
 /// A record with its stored element of the state digest.
 pub(super) fn select(connection: &Connection, kind: Kind, id: Id) -> Result<Option<(Record, Vec<u8>)>> {
-    let query = format!("SELECT {HEADER}, body, element FROM records WHERE kind = ? AND id = ?");
+    Ok(select_with_row(connection, kind, id)?.map(|(record, element, _)| (record, element)))
+}
+
+pub(super) fn select_with_row(
+    connection: &Connection,
+    kind: Kind,
+    id: Id,
+) -> Result<Option<(Record, Vec<u8>, RowId)>> {
+    let query = format!("SELECT {HEADER}, body, element, rowid FROM records WHERE kind = ? AND id = ?");
     let mut statement = connection.prepare_cached(&query).map_err(sql)?;
-    let read = |row: &rusqlite::Row<'_>| Ok((header(row), row.get(7)?, row.get(8)?));
-    let row = statement.query_row(params![kind as u8, id.0], read).optional().map_err(sql)?;
-    row.map(|(header, body, element)| Ok((Record { header: header?, body }, element))).transpose()
+    let read = |row: &rusqlite::Row<'_>| Ok((header(row), row.get(7)?, row.get(8)?, RowId(row.get(9)?)));
+    let found = statement.query_row(params![kind as u8, id.0], read).optional().map_err(sql)?;
+    found.map(|(header, body, element, row)| Ok((Record { header: header?, body }, element, row))).transpose()
 }
 
 /// The headers of all records of a kind.
@@ -79,7 +93,7 @@ pub(super) fn find<T: Found>(
 }
 
 /// Adds the records that have all these hashed terms. SQLite looks up the first one, and filters by the rest. Without
-/// hashes: the records of an owner. (A hash includes its scope, so it needs no owner beside it.)
+/// hashes: the records of an owner, by [`RowId`]. (A hash includes its scope, so it needs no owner beside it.)
 pub(super) fn search<T: Found>(
     connection: &Connection,
     kind: Kind,
@@ -87,7 +101,7 @@ pub(super) fn search<T: Found>(
     hashes: &[[u8; 16]],
     found: &mut Vec<T>,
 ) -> Result<()> {
-    let mut query = format!("SELECT {} FROM records r WHERE kind = ?1 AND owner = ?2", T::COLUMNS);
+    let mut query;
     let mut values: Vec<rusqlite::types::Value> = vec![i64::from(kind as u8).into()];
     if let Some(rest) = hashes.len().checked_sub(1) {
         query = T::by_term() + " WHERE t0.term = ?2";
@@ -98,6 +112,7 @@ pub(super) fn search<T: Found>(
             );
         }
     } else {
+        query = format!("SELECT {} FROM records WHERE kind = ?1 AND owner = ?2 ORDER BY rowid", T::COLUMNS);
         values.push(owner.0.to_vec().into());
     }
     let mut statement = connection.prepare_cached(&query).map_err(sql)?;
@@ -107,6 +122,56 @@ pub(super) fn search<T: Found>(
         // There may be very many records. If memory runs out, the search fails and the program goes on.
         found.try_reserve(1).map_err(|_| Error::HostMemory)?;
         found.push(T::read(row)?);
+    }
+    Ok(())
+}
+
+/// As [`super::Store::objects_of`].
+pub(super) fn objects_of(
+    connection: &Connection,
+    keys: &Keys,
+    user: Id,
+    own_length: usize,
+    shared: &Term,
+) -> Result<(Vec<Id>, Vec<Id>)> {
+    /// Looking up one data key costs about as much as scanning this many.
+    const LOOKUP_COST: usize = 8;
+    // `keys` has no index by holder. So either the data key of each of the user's objects is looked up, or all are scanned.
+    const GIVEN_BY_LOOKUP: &str = "SELECT r.rowid, r.id FROM records r CROSS JOIN keys k \
+        ON k.object = r.id AND k.holder = ?2 WHERE r.kind = ?1 AND r.owner = ?2 AND length(k.wrapped) <> ?3";
+    const GIVEN_BY_SCAN: &str = "SELECT r.rowid, r.id FROM keys k CROSS JOIN records r \
+        ON r.kind = ?1 AND r.id = k.object WHERE length(k.wrapped) <> ?3 AND +k.holder = ?2 AND +r.owner = ?2";
+    const SHARED: &str = "SELECT r.rowid, r.id FROM terms t CROSS JOIN records r \
+        ON r.kind = ?1 AND r.id = t.object WHERE t.term = ?2";
+
+    let mut owned: Vec<Id> = Vec::new();
+    search(connection, Kind::Object, user, &[], &mut owned)?;
+    let mut last_row = connection.prepare_cached("SELECT ifnull(max(rowid), 0) FROM records").map_err(sql)?;
+    let records: i64 = last_row.query_row([], |row| row.get(0)).map_err(sql)?;
+    let given = if ((owned.len() * LOOKUP_COST) as i64) < records { GIVEN_BY_LOOKUP } else { GIVEN_BY_SCAN };
+    let (kind, mut others) = (Kind::Object as u8, Vec::new());
+    append_rows(connection, given, params![kind, user.0, own_length as i64], &mut others)?;
+    if !others.is_empty() {
+        let given: HashSet<Id> = others.iter().map(|(_, id)| *id).collect();
+        owned.retain(|id| !given.contains(id));
+    }
+    append_rows(connection, SHARED, params![kind, keys.term(user, shared)], &mut others)?;
+    others.sort_unstable();
+    Ok((owned, others.into_iter().map(|(_, id)| id).collect()))
+}
+
+/// Appends the results of a query for rowid and id.
+fn append_rows(
+    connection: &Connection,
+    query: &str,
+    values: impl Params,
+    found: &mut Vec<(RowId, Id)>,
+) -> Result<()> {
+    let mut statement = connection.prepare_cached(query).map_err(sql)?;
+    let mut rows = statement.query(values).map_err(sql)?;
+    while let Some(row) = rows.next().map_err(sql)? {
+        found.try_reserve(1).map_err(|_| Error::HostMemory)?;
+        found.push((RowId(row.get(0).map_err(sql)?), row.get(1).map_err(sql)?));
     }
     Ok(())
 }

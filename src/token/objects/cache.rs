@@ -6,11 +6,12 @@ use crate::mechanism::Key;
 use crate::object::restrictions::keep;
 use crate::object::{Object, Template, version};
 use crate::store::{BodyKey, Id, Kind, ReadRecords, Store};
-use crate::token::objects::handles::Place;
+use crate::token::objects::handles::{Cached, Place};
 use crate::token::objects::{restrictions, trusted};
 use crate::token::policy::Operation;
 use crate::token::records::login::open_data_key;
 use crate::token::records::object::Opened;
+use crate::token::records::user_keys;
 use crate::token::{Access, Handle, Login, Token, policy};
 use rustix::time::{ClockId, clock_gettime};
 use std::ops::Deref;
@@ -32,7 +33,7 @@ fn now_ms() -> u64 {
 
 impl Opened {
     /// Whether the caller may know of it.
-    fn seen_by(&self, login: Option<&Arc<Login>>) -> bool {
+    pub(super) fn seen_by(&self, login: Option<&Arc<Login>>) -> bool {
         policy::may_see(login, true, self.holder != Id::NONE)
             && (self.holder == Id::NONE || login.is_some_and(|login| login.user == self.holder))
     }
@@ -105,21 +106,34 @@ impl Token {
         login: Option<&Arc<Login>>,
         id: Id,
     ) -> Result<Option<Opened>> {
+        Ok(self.open_cached(store, login, id)?.map(|cached| cached.opened))
+    }
+
+    /// As [`Token::open_record`], with what a search needs to order the record.
+    pub(super) fn open_cached(
+        &self,
+        store: &Store,
+        login: Option<&Arc<Login>>,
+        id: Id,
+    ) -> Result<Option<Cached>> {
         let (before, known) = {
             let index = self.index.read();
             ((index.version, self.generation()), index.opened(id).cloned())
         };
         // A record that another login opened is opened again: that login's keys may not be this one's.
-        if let Some(known) = known.filter(|known| known.seen_by(login)) {
+        if let Some(known) = known.filter(|known| known.opened.seen_by(login)) {
             return Ok(Some(known));
         }
         let holder = login.map_or(Id::NONE, |login| login.user);
-        let Some((record, wrapped)) = store.load_with_key(Kind::Object, id, holder)? else { return Ok(None) };
+        let Some((record, row, wrapped)) = store.load_with_key(Kind::Object, id, holder)? else {
+            return Ok(None);
+        };
         let header = record.header;
         let private = header.owner != Id::NONE;
         if !policy::may_see(login, true, private) {
             return Ok(None);
         }
+        let has_own_data_key = wrapped.as_deref().is_some_and(user_keys::is_own);
         let body = match (login, wrapped) {
             (_, _) if !private => store.open_body(&record, BodyKey::Seal)?,
             (Some(login), Some(wrapped)) => {
@@ -131,12 +145,13 @@ impl Token {
         let Some(object) = self.restricted(store, login, (&header, object))? else { return Ok(None) };
         let key = Arc::new(Key::new(object));
         let opened = Opened { header, holder: if private { holder } else { Id::NONE }, key };
+        let cached = Cached { opened, row, has_own_data_key };
         let mut index = self.index.write();
         // If someone looked at the file or changed it meanwhile, this form may be outdated: do not keep it.
         if (index.version, self.generation()) == before {
-            index.keep(id, opened.clone());
+            index.keep(id, cached.clone());
         }
-        Ok(Some(opened))
+        Ok(Some(cached))
     }
 
     /// The object as it is now, including the commits of other processes. `ObjectHandleInvalid` when it is gone, or
@@ -288,10 +303,10 @@ impl Token {
             {
                 return may(key, None);
             }
-            Some(Place::Token { open: Some(opened), .. })
-                if self.is_fresh() && opened.seen_by(access.login) =>
+            Some(Place::Token { open: Some(cached), .. })
+                if self.is_fresh() && cached.opened.seen_by(access.login) =>
             {
-                return may(&opened.key, Some(opened));
+                return may(&cached.opened.key, Some(&cached.opened));
             }
             _ => {}
         }

@@ -3,8 +3,7 @@
 use crate::crypto::hash::KeyedHmac;
 use crate::error::{Error, Result};
 use crate::mechanism::Key;
-use crate::object::attribute::CKA_STRONGROOM_OWNER;
-use crate::store::{Id, ReadRecords, Store};
+use crate::store::{Id, ReadRecords, RowId, Store};
 use crate::token::Handle;
 use crate::token::objects::profile;
 use crate::token::records::object::Opened;
@@ -38,12 +37,24 @@ const MOST_OPEN: usize = 1 << 16;
 type HandleMap<T> = HashMap<u64, T, BuildHasherDefault<HandleHasher>>;
 type Handles = HashMap<Id, Handle, BuildHasherDefault<HandleHasher>>;
 
+/// The session number of the built-in objects of [`profile`]. No real session has it.
+pub const BUILT_IN: u64 = 0;
+
+/// A decrypted record, with what a search needs to order it without reading the file again.
+#[derive(Clone)]
+pub struct Cached {
+    pub opened: Opened,
+    pub row: RowId,
+    /// The holder encrypted the data key, so nobody else can have put the object there. False for a public object.
+    pub has_own_data_key: bool,
+}
+
 /// What a handle stands for.
 pub enum Place {
     /// A record of the file, with its opened form while that is known to be current. Most records never have one, so it
     /// is boxed.
-    Token { id: Id, open: Option<Box<Opened>> },
-    /// An object that is only in memory, of this session (0: built in).
+    Token { id: Id, open: Option<Box<Cached>> },
+    /// An object that is only in memory, of this session or [`BUILT_IN`].
     Session { session: u64, key: Arc<Key> },
 }
 
@@ -122,7 +133,7 @@ impl Index {
 
     fn with_profile(mut self) -> Index {
         for object in profile::objects() {
-            self.add_session(0, Arc::new(Key::new(object)), None);
+            self.add_session(BUILT_IN, Arc::new(Key::new(object)), None);
         }
         self
     }
@@ -160,7 +171,7 @@ impl Index {
     }
 
     /// The opened form of a record, if it is known.
-    pub fn opened(&self, id: Id) -> Option<&Opened> {
+    pub fn opened(&self, id: Id) -> Option<&Cached> {
         match self.places.get(self.by_id.get(&id)?)? {
             Place::Token { open, .. } => open.as_deref(),
             Place::Session { .. } => None,
@@ -211,8 +222,18 @@ impl Index {
         handle
     }
 
+    /// Appends the handles of these records to `handles`, which has capacity for them.
+    pub fn append_handles(&mut self, records: &[Id], handles: &mut Vec<Handle>) -> Result<()> {
+        let known = handles.len();
+        handles.extend(records.iter().map_while(|id| self.by_id.get(id).copied()));
+        let rest = &records[handles.len() - known..];
+        self.reserve_for(rest)?;
+        handles.extend(rest.iter().map(|id| self.handle(*id)));
+        Ok(())
+    }
+
     /// Keeps a record that was opened to be used. If there are too many, half of the others make room.
-    pub fn keep(&mut self, id: Id, opened: Opened) {
+    pub fn keep(&mut self, id: Id, opened: Cached) {
         if self.opened >= MOST_OPEN {
             let mut stays = false;
             self.forget_if(|_| {
@@ -226,13 +247,13 @@ impl Index {
 
     /// Keeps a record that a search opened, if there is room. A search of more records than that would push out each
     /// before it comes again.
-    pub fn keep_found(&mut self, id: Id, opened: Opened) {
+    pub fn keep_found(&mut self, id: Id, opened: Cached) {
         if self.opened < MOST_OPEN {
             self.keep(id, opened);
         }
     }
 
-    fn set_open(&mut self, handle: Handle, opened: Option<Opened>) {
+    fn set_open(&mut self, handle: Handle, opened: Option<Cached>) {
         if let Some(Place::Token { open, .. }) = self.places.get_mut(&handle) {
             self.opened = self.opened + usize::from(opened.is_some()) - usize::from(open.is_some());
             *open = opened.map(Box::new);
@@ -243,7 +264,7 @@ impl Index {
     fn forget_if(&mut self, mut goes: impl FnMut(&Opened) -> bool) {
         for place in self.places.values_mut() {
             if let Place::Token { open, .. } = place
-                && open.as_deref().is_some_and(&mut goes)
+                && open.as_deref().is_some_and(|cached| goes(&cached.opened))
             {
                 *open = None;
                 self.opened -= 1;
@@ -290,29 +311,17 @@ impl Index {
         }
     }
 
-    /// Whether a public object is known to be made by this user.
-    pub fn is_made_by(&self, id: Id, user: Id) -> bool {
-        let place = self.by_id.get(&id).and_then(|handle| self.places.get(handle));
-        matches!(place, Some(Place::Token { open: Some(opened), .. })
-            if opened.key.object().bytes(CKA_STRONGROOM_OWNER) == user.0)
-    }
-
     /// The key in the file of which an object in memory is a copy, and the copy as it was made.
     pub fn original(&self, copy: Handle) -> Option<(Handle, Arc<Key>)> {
         self.copies.get(&copy).cloned()
     }
 
-    /// Session objects, with their handles.
-    pub fn sessions(&self) -> impl Iterator<Item = (Handle, &Arc<Key>)> {
-        self.in_memory.iter().filter_map(|(_, handle)| match self.places.get(handle) {
-            Some(Place::Session { key, .. }) => Some((*handle, key)),
+    /// Session objects and built-in objects, each with its session and its handle.
+    pub fn sessions(&self) -> impl Iterator<Item = (u64, Handle, &Arc<Key>)> {
+        self.in_memory.iter().filter_map(|(session, handle)| match self.places.get(handle) {
+            Some(Place::Session { key, .. }) => Some((*session, *handle, key)),
             _ => None,
         })
-    }
-
-    /// How many session objects there are.
-    pub fn in_memory(&self) -> usize {
-        self.in_memory.len()
     }
 
     /// Whether anything is known of a session: its objects, or how its changes are meant.
@@ -366,7 +375,7 @@ impl Index {
     pub fn drop_sessions(&mut self, gone: impl Fn(&Key) -> bool) {
         let places = &mut self.places;
         self.in_memory.retain(|(session, handle)| match places.get(handle) {
-            Some(Place::Session { key, .. }) if *session != 0 && gone(key) => {
+            Some(Place::Session { key, .. }) if *session != BUILT_IN && gone(key) => {
                 places.remove(handle);
                 false
             }
@@ -431,7 +440,8 @@ mod tests {
                         owner: Id::NONE,
                         flags: 0,
                     };
-                    index.keep_found(id, Opened { header, holder: Id::NONE, key: Arc::clone(&key) });
+                    let opened = Opened { header, holder: Id::NONE, key: Arc::clone(&key) };
+                    index.keep_found(id, Cached { opened, row: RowId::default(), has_own_data_key: false });
                 }
             }
         }

@@ -1,17 +1,20 @@
 //! Many objects at once, for lists and searches: their records are read together, and each user's name once.
 
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::mechanism::Key;
 use crate::object::{AttributeType, Object, Template, Value};
 use crate::store::{BodyKey, Id, Kind, ReadRecords, RecordRow, Store, unless_altered};
+use crate::token::objects::find::searchable;
+use crate::token::objects::handles::Cached;
 use crate::token::objects::sharing::{self, People};
-use crate::token::objects::{searchable, trusted};
+use crate::token::objects::trusted;
 use crate::token::records::login::open_data_key;
 use crate::token::records::object::Opened;
+use crate::token::records::user_keys;
 use crate::token::{Access, Answers, Login, Page, TRIES, Token, policy};
 use cryptoki_sys::CKA_TRUSTED;
 use std::cell::RefCell;
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::sync::Arc;
 
 /// Fewer records than this are opened one by one, from memory if they are there.
@@ -71,7 +74,7 @@ impl Token {
         // who ask.
         let trust = kinds.contains(&CKA_TRUSTED) || template.iter().any(|(kind, _)| *kind == CKA_TRUSTED);
         store.load_many(Kind::Object, ids, &mut |_, row| {
-            let Some(row) = unless_altered(row)? else { return Ok(()) };
+            let Some((row, _)) = unless_altered(row)? else { return Ok(()) };
             let Some(opened) = unless_altered(self.open_row(store, access.login, &row, trust))? else {
                 return Ok(());
             };
@@ -89,41 +92,46 @@ impl Token {
 
     /// Opens records for the caller and passes each one to `take`: `None` when it is gone or damaged, or when the
     /// caller may not see it.
-    pub(in crate::token) fn open_all(
+    pub(super) fn open_all(
         &self,
         store: &Store,
         login: Option<&Arc<Login>>,
         ids: Vec<Id>,
-        take: &mut dyn FnMut(Id, Option<Opened>),
+        take: &mut dyn FnMut(Id, Option<&Cached>) -> Result<()>,
     ) -> Result<()> {
-        if ids.len() < MANY {
-            for id in ids {
-                take(id, unless_altered(self.open_record(store, login, id))?);
-            }
-            return Ok(());
-        }
-        let (before, known) = {
-            let index = self.index.read();
-            let known: HashSet<Id> = ids.iter().filter(|id| index.opened(**id).is_some()).copied().collect();
-            ((index.version, self.generation()), known)
-        };
-        let (known, unknown): (Vec<_>, Vec<_>) = ids.into_iter().partition(|id| known.contains(id));
-        for id in known {
-            take(id, unless_altered(self.open_record(store, login, id))?);
-        }
-        store.load_many(Kind::Object, unknown, &mut |id, row| {
-            let opened = match unless_altered(row)? {
-                Some(row) => unless_altered(self.open_row(store, login, &row, true))?,
-                None => None,
-            };
-            if let Some(opened) = &opened {
-                let mut index = self.index.write();
-                // As in `open_record`: this form may be outdated by now.
-                if (index.version, self.generation()) == before {
-                    index.keep_found(id, opened.clone());
+        let before = (self.index.read().version, self.generation());
+        let mut unknown = Vec::new();
+        for id in ids {
+            // The lock is not held during `take`, which may need it.
+            let known = self.index.read().opened(id).cloned();
+            match known.filter(|known| known.opened.seen_by(login)) {
+                Some(known) => take(id, Some(&known))?,
+                None => {
+                    unknown.try_reserve(1).map_err(|_| Error::HostMemory)?;
+                    unknown.push(id);
                 }
             }
-            take(id, opened);
+        }
+        if unknown.len() < MANY {
+            let open = |id| take(id, unless_altered(self.open_cached(store, login, id))?.as_ref());
+            return unknown.into_iter().try_for_each(open);
+        }
+        store.load_many(Kind::Object, unknown, &mut |id, stored| {
+            let Some((stored, row)) = unless_altered(stored)? else { return take(id, None) };
+            let Some(opened) = unless_altered(self.open_row(store, login, &stored, true))? else {
+                return take(id, None);
+            };
+            let has_own_data_key = stored
+                .keys
+                .iter()
+                .any(|(holder, wrapped)| *holder == opened.holder && user_keys::is_own(wrapped));
+            let cached = Cached { opened, row, has_own_data_key };
+            take(id, Some(&cached))?;
+            let mut index = self.index.write();
+            // As in `open_cached`: this form may be outdated by now.
+            if (index.version, self.generation()) == before {
+                index.keep_found(id, cached);
+            }
             Ok(())
         })
     }

@@ -1,8 +1,9 @@
-//! Objects: how they are made, changed, copied, destroyed and found.
+//! Objects: how they are made, changed, copied and destroyed.
 
 mod cache;
 pub mod certified_rotation;
 mod changes;
+mod find;
 pub mod handles;
 pub mod key_use;
 pub mod listing;
@@ -20,53 +21,21 @@ use crate::mechanism::Key;
 use crate::object::attribute::{
     AttributeType, CKA_STRONGROOM_MADE_AT, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_SHARED_WITH,
 };
-use crate::object::{Object, Template, Value, attribute, certificate, rules, search, template, version};
-use crate::store::{Change, Header, Id, Kind, ReadRecords, Store};
+use crate::object::{Object, Template, Value, attribute, template};
+use crate::store::{Change, Header, Id, Kind, ReadRecords};
 use crate::token::objects::sharing::HolderChange;
 use crate::token::policy::{Operation, attacks};
 use crate::token::records::login::still_good;
-use crate::token::records::object::Opened;
 use crate::token::records::user_keys;
 use crate::token::transaction::Durable;
 use crate::token::{Access, Handle, Login, TRIES, Token, policy};
 use cryptoki_sys::*;
-use std::cmp::Reverse;
-use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 /// The attributes in a template, as the audit log names them.
 fn names(template: &Template) -> String {
     let name = |kind| attribute::name(kind).map_or_else(|| format!("{kind:#x}"), str::to_owned);
     template.iter().map(|(kind, _)| name(*kind)).collect::<Vec<_>>().join(" ")
-}
-
-/// Whether an object matches a search. A search by an attribute that the caller may not read finds nothing, so it
-/// reveals nothing.
-pub(in crate::token) fn searchable(
-    access: Access<'_>,
-    key: &Key,
-    found: Option<&Opened>,
-    template: &Template,
-) -> bool {
-    let secret = || template.iter().any(|(kind, _)| rules::is_hidden(key.object(), *kind));
-    search::matches(key.object(), template)
-        && (!secret() || policy::may(access, Operation::Reveal, key, found).is_ok())
-}
-
-/// So many objects are looked up one by one.
-const FEW: usize = 32;
-
-/// Where a certificate is among others: what is good now comes before what is not yet, and what is good longest comes first.
-type Goodness = (bool, Reverse<Vec<u8>>);
-type Certificates = Vec<(Id, Goodness)>;
-
-/// Who made an object, if not the caller: in the order in which programs find them.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Maker {
-    /// Another user, who gave or shares it.
-    Another,
-    /// Anybody: it is public.
-    Anybody,
 }
 
 impl Token {
@@ -254,200 +223,12 @@ impl Token {
         })
     }
 
-    /// Handles of all matching objects that the caller may see, including CKO_PROFILE objects.
-    pub fn find(&self, access: Access<'_>, template: &Template) -> Result<Vec<Handle>> {
-        let (holder_changes, template) = sharing::split(template.clone());
-        let (found, certificates) = match template.is_empty() && holder_changes.is_empty() {
-            true => (self.all_records(access)?, Vec::new()),
-            false => self.find_records(access, &template, &holder_changes)?,
-        };
-        let made = self.made_by(access, &found)?;
-        let mut index = self.index.write();
-        index.reserve_for(&found)?;
-        let mut handles = Vec::new();
-        handles.try_reserve(found.len() + index.in_memory()).map_err(|_| Error::HostMemory)?;
-        handles.extend(found.into_iter().map(|id| index.handle(id)));
-        let mut one_copy = None;
-        for (handle, key) in index.sessions() {
-            let object = key.object();
-            let seen = policy::may_see(access.login, object.is_token(), object.is_private());
-            if seen && holder_changes.is_empty() && searchable(access, key, None, &template) {
-                handles.push(handle);
-                one_copy = one_copy.or(profile::is_public_certificates(object).then_some(handle));
-            }
-        }
-        drop(index);
-        if let Some(one_copy) = one_copy
-            && !self.shows_keys_of_certificates()?
-        {
-            handles.retain(|handle| *handle != one_copy);
-        }
-        handles.sort_unstable();
-        if !made.is_empty() || certificates.len() > 1 {
-            let mut index = self.index.write();
-            let made: HashMap<Handle, Maker> =
-                made.into_iter().map(|(id, maker)| (index.handle(id), maker)).collect();
-            let good: HashMap<Handle, Goodness> =
-                certificates.into_iter().map(|(id, goodness)| (index.handle(id), goodness)).collect();
-            handles.sort_by(|one, other| {
-                (made.get(one), good.get(one)).cmp(&(made.get(other), good.get(other)))
-            });
-        }
-        Ok(handles)
-    }
-
-    /// Who made the objects that a search found, where that decides their order. The caller's own come first: programs
-    /// take the first key of a name, and anybody can give or show them one. Objects that are missing here are the caller's.
-    fn made_by(&self, access: Access<'_>, found: &[Id]) -> Result<Vec<(Id, Maker)>> {
-        let Some(login) = access.login.filter(|_| found.len() > 1) else { return Ok(Vec::new()) };
-        let store = self.store()?;
-        let keys: HashMap<Id, usize> = match found.len() {
-            ..=FEW => {
-                let length =
-                    |id: &Id| Ok(store.load_key(*id, login.user)?.map(|wrapped| (*id, wrapped.len())));
-                found.iter().filter_map(|id| length(id).transpose()).collect::<Result<_>>()?
-            }
-            _ => store.lengths_of_keys(login.user)?.into_iter().collect(),
-        };
-        let index = self.index.read();
-        let maker = |id: &Id| match keys.get(id) {
-            Some(length) if user_keys::is_own_length(*length) => None,
-            Some(_) => Some((*id, Maker::Another)),
-            None if index.is_made_by(*id, login.user) => None,
-            None => Some((*id, Maker::Anybody)),
-        };
-        Ok(found.iter().filter_map(maker).collect())
-    }
-
     /// Whether the caller made an object, and nobody else can have put it there.
     pub fn is_own(&self, access: Access<'_>, handle: Handle) -> Result<bool> {
         let login = access.login.ok_or(Error::UserNotLoggedIn)?;
         let Some(found) = self.resolve(access, handle)?.0 else { return Ok(true) };
         let wrapped = self.store()?.load_key(found.header.id, login.user)?;
         Ok(found.header.owner == login.user && wrapped.is_some_and(|wrapped| user_keys::is_own(&wrapped)))
-    }
-
-    /// All records that the caller may see. They are not opened: that would take long for very many, and a damaged one
-    /// is reported when it is used. Only what is shared with the caller is opened where owners restricted keys, because
-    /// a share may have ended on another host.
-    fn all_records(&self, access: Access<'_>) -> Result<Vec<Id>> {
-        let store = self.looked()?;
-        let mut found = self.candidates(&store, access, &Template::new())?;
-        if let Some(login) = access.login.filter(|login| policy::may_see(Some(login), true, true))
-            && !self.all_restrictions(&store)?.is_empty()
-        {
-            let shared = store.ids(Kind::Object, &[login.user], &[sharing::shared_term()])?;
-            let mut ended = HashSet::new();
-            self.open_all(&store, Some(login), shared, &mut |id, opened| {
-                if opened.is_none() {
-                    ended.insert(id);
-                }
-            })?;
-            found.retain(|id| !ended.contains(id));
-        }
-        Ok(found)
-    }
-
-    /// The records that match, as of one moment. Another process may change a record after the look at the index and
-    /// before the look at the record: a rotation, for instance, moves a label from one key to another. Then the search
-    /// starts again.
-    fn find_records(
-        &self,
-        access: Access<'_>,
-        template: &Template,
-        holder_changes: &Template,
-    ) -> Result<(Vec<Id>, Certificates)> {
-        let store = self.looked()?;
-        let (mut found, mut certificates) = (Vec::new(), Certificates::new());
-        let today = rotation::day(0);
-        for _ in 0..TRIES {
-            let (version, seen) = {
-                let index = self.index.read();
-                (index.version, index.seen)
-            };
-            found.clear();
-            certificates.clear();
-            let mut missed = Vec::new();
-            // A damaged object is named in the log and left out; the others are served.
-            let candidates = self.candidates(&store, access, template)?;
-            self.open_all(&store, access.login, candidates, &mut |id, opened| {
-                let Some(opened) =
-                    opened.filter(|opened| self.matches(access, opened, template, holder_changes))
-                else {
-                    return missed.push(id);
-                };
-                found.push(id);
-                let object = opened.key.object();
-                if object.class() == CKO_CERTIFICATE
-                    && let Some([begin, end]) = certificate::validity(object.bytes(CKA_VALUE))
-                {
-                    certificates.push((id, (begin[..] > today[..], Reverse(end))));
-                }
-            })?;
-            if missed.is_empty() || version == Some(store.data_version()?) {
-                break;
-            }
-            let changes = store.changes(seen)?;
-            if !changes.reset && !changes.records.iter().any(|(_, id)| missed.contains(id)) {
-                break;
-            }
-            self.look(&store)?;
-        }
-        Ok((found, certificates))
-    }
-
-    /// Where a search has to look. That is the one record that it names by CKA_UNIQUE_ID, or what the blind index finds
-    /// among public objects, the caller's own, and those that are shared with the caller.
-    pub(in crate::token) fn candidates(
-        &self,
-        store: &Store,
-        access: Access<'_>,
-        template: &Template,
-    ) -> Result<Vec<Id>> {
-        if let Some((_, named)) = template.iter().find(|(kind, _)| *kind == CKA_UNIQUE_ID) {
-            return Ok(named.bytes().and_then(Id::named).into_iter().collect());
-        }
-        let terms = search::query(template);
-        let own = access.login.filter(|login| policy::may_see(Some(login), true, true));
-        let mut scopes = vec![Id::NONE];
-        scopes.extend(own.map(|login| login.user));
-        let mut found = store.ids(Kind::Object, &scopes, &terms)?;
-        if let (Some(login), true) = (own, terms.is_empty()) {
-            found.extend(store.ids(Kind::Object, &[login.user], &[sharing::shared_term()])?);
-        }
-        if let (Some(login), false) = (own, terms.is_empty() || self.all_restrictions(store)?.is_empty()) {
-            let mut more = store.ids(Kind::Object, &[login.user], &[restrictions::returned_term()])?;
-            // A version that another host replaced, or that came back from a backup, has the key's own names in its record.
-            let (mut before, mut is_of_version) = (template.clone(), false);
-            for (_, value) in before.iter_mut().filter(|(kind, _)| version::NAMES.contains(kind)) {
-                if let Some(name) = value.bytes().and_then(version::name_before).map(<[u8]>::to_vec) {
-                    (*value, is_of_version) = (Value::Bytes(name), true);
-                }
-            }
-            if is_of_version {
-                more.extend(store.ids(Kind::Object, &[login.user], &search::query(&before))?);
-            }
-            for id in more {
-                if !found.contains(&id) {
-                    found.push(id);
-                }
-            }
-        }
-        Ok(found)
-    }
-
-    /// Whether an object is one that the caller searches for.
-    fn matches(
-        &self,
-        access: Access<'_>,
-        opened: &Opened,
-        template: &Template,
-        holder_changes: &Template,
-    ) -> bool {
-        let same = |(kind, wanted): &(AttributeType, Value)| {
-            self.attribute(access, (Some(opened), &opened.key), *kind).is_ok_and(|value| value.same(wanted))
-        };
-        searchable(access, &opened.key, Some(opened), template) && holder_changes.iter().all(same)
     }
 
     /// Drops the session objects of a closed session.

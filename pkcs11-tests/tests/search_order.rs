@@ -1,0 +1,176 @@
+//! Search results have one order: in a process, at a socket, over TLS, and after a restore. It does not depend on handle
+//! values, on modifications, or on which objects a process has used before.
+
+use cryptoki_sys::*;
+use pkcs11_tests::alone::Alone;
+use pkcs11_tests::keys::{Attribute, OWNER, SHARED_WITH, bytes, no, number, set, yes};
+use pkcs11_tests::network::{self, Host};
+use pkcs11_tests::service::Service;
+use pkcs11_tests::{Module, RW, call, cheap_config, make_user};
+use std::path::Path;
+use std::ptr::null_mut;
+
+const LABEL: &[u8] = b"the same for all";
+const BUILT_IN: &str = "built-in";
+
+/// Creates a key or a data object whose [`name`] is this one.
+fn create(
+    module: &Module,
+    session: CK_SESSION_HANDLE,
+    class: CK_OBJECT_CLASS,
+    name: &str,
+    more: &[Attribute],
+) -> CK_OBJECT_HANDLE {
+    let own = match class {
+        CKO_DATA => vec![bytes(CKA_APPLICATION, name.as_bytes())],
+        _ => vec![number(CKA_KEY_TYPE, CKK_AES), bytes(CKA_VALUE, &[7; 32]), bytes(CKA_ID, name.as_bytes())],
+    };
+    let template = [&[number(CKA_CLASS, class), bytes(CKA_LABEL, LABEL)], &own[..], more].concat();
+    module.create(session, &template).expect("an object")
+}
+
+fn name(module: &Module, session: CK_SESSION_HANDLE, object: CK_OBJECT_HANDLE) -> String {
+    let read = |kind| module.attribute(session, object, kind);
+    match read(CKA_ID).or_else(|_| read(CKA_APPLICATION)) {
+        Ok(name) => String::from_utf8(name).expect("text"),
+        Err(code) => {
+            assert_eq!(code, CKR_ATTRIBUTE_TYPE_INVALID);
+            BUILT_IN.into()
+        }
+    }
+}
+
+/// The names of the results. All built-in objects in a row count as one.
+fn search(module: &Module, session: CK_SESSION_HANDLE, template: &[Attribute]) -> Vec<String> {
+    let found = module.find(session, template).expect("a search");
+    let mut names: Vec<_> = found.into_iter().map(|object| name(module, session, object)).collect();
+    names.dedup_by(|one, other| one == BUILT_IN && other == BUILT_IN);
+    names
+}
+
+/// Starts anew with this configuration, and logs in.
+fn reconnect(module: &Module, config: &Path) -> CK_SESSION_HANDLE {
+    assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
+    module.initialize(config).expect("C_Initialize");
+    module.user()
+}
+
+/// Lets bob create the oldest objects of the token: a public one, and two each that he shares and gives away.
+fn create_as_bob(alone: &Alone) {
+    let module = &alone.module;
+    make_user(&alone.config, "bob", b"bob-9876");
+    let session = module.session(RW).expect("a session");
+    module.login(session, CKU_USER, b"bob:bob-9876").expect("bob");
+    create(module, session, CKO_DATA, "public of bob", &[yes(CKA_TOKEN), no(CKA_PRIVATE)]);
+    let keys = ["shared 1", "given 1", "shared 2", "given 2"]
+        .map(|name| create(module, session, CKO_SECRET_KEY, name, &[yes(CKA_TOKEN)]));
+    for (key, how) in keys.into_iter().zip([SHARED_WITH, OWNER, SHARED_WITH, OWNER]).rev() {
+        assert_eq!(set(module, session, key, how, b"user"), CKR_OK);
+    }
+    assert_eq!(call!(module, C_CloseSession, session), CKR_OK);
+}
+
+/// Creates keys and data objects in turn, modifies the oldest ones, and returns all names.
+fn create_own(module: &Module, session: CK_SESSION_HANDLE, count: usize) -> Vec<String> {
+    let names: Vec<_> = (0..count).map(|number| format!("own {number}")).collect();
+    let classes = [CKO_SECRET_KEY, CKO_DATA].into_iter().cycle();
+    let stored = [yes(CKA_TOKEN), yes(CKA_PRIVATE)];
+    let objects: Vec<_> = names
+        .iter()
+        .zip(classes)
+        .map(|(name, class)| create(module, session, class, name, &stored))
+        .collect();
+    for object in &objects[..2] {
+        for label in [b"another", LABEL] {
+            assert_eq!(set(module, session, *object, CKA_LABEL, label), CKR_OK);
+        }
+    }
+    names
+}
+
+/// Checks searches with and without a template, each before and after the process has decrypted the objects.
+fn check_order(module: &Module, config: &Path, own: &[String], place: &str) {
+    let names = |names: &[&str]| names.iter().map(|name| name.to_string()).collect::<Vec<_>>();
+    let of_others = names(&["shared 1", "given 1", "shared 2", "given 2", "public of bob"]);
+    let (public, built_in) = (names(&["own public"]), names(&[BUILT_IN]));
+    for template in [vec![], vec![bytes(CKA_LABEL, LABEL)], vec![yes(CKA_TOKEN)]] {
+        let session = reconnect(module, config);
+        let other_session = module.session(RW).expect("a session");
+        let mut of_sessions =
+            [(other_session, "session 1"), (session, "session 2"), (other_session, "session 3")]
+                .map(|(session, name)| (create(module, session, CKO_DATA, name, &[]), name));
+        of_sessions.sort();
+        let of_sessions = names(&of_sessions.map(|(_, name)| name));
+        // The newest key is used first, so it has the lowest handle in a process.
+        assert_eq!(search(module, session, &[bytes(CKA_ID, own[own.len() - 2].as_bytes())]).len(), 1);
+        let expected = match template.first().map(|attribute| attribute.kind) {
+            // Without a template, the creator of a public object does not count.
+            None => [own, &of_sessions, &of_others, &public, &built_in].concat(),
+            Some(CKA_LABEL) => [&public, own, &of_sessions, &of_others].concat(),
+            Some(_) => [&public, own, &of_others, &built_in].concat(),
+        };
+        for round in ["first", "second"] {
+            assert_eq!(search(module, session, &template), expected, "{place}, {round} search");
+        }
+    }
+}
+
+/// A few objects are read one by one, and many together. With 2 own objects among 40 of bob, the data keys are looked up
+/// one by one, too.
+#[test]
+fn the_order_is_the_same_everywhere() {
+    for (count, hidden) in [(2, 40), (36, 0)] {
+        let alone = Alone::with_token();
+        let (module, config) = (&alone.module, &alone.config);
+        create_as_bob(&alone);
+        let session = module.session(RW).expect("a session");
+        module.login(session, CKU_USER, b"bob:bob-9876").expect("bob");
+        for _ in 0..hidden {
+            create(module, session, CKO_SECRET_KEY, "private of bob", &[yes(CKA_TOKEN)]);
+        }
+        let session = reconnect(module, config);
+        create(module, session, CKO_DATA, "own public", &[yes(CKA_TOKEN), no(CKA_PRIVATE)]);
+        let own = create_own(module, session, count);
+        check_order(module, config, &own, "in the process");
+        let service = Service::start(config);
+        check_order(module, &service.client, &own, "at a socket");
+        let (_folder, restored) = restored_copy(config);
+        check_order(module, &restored, &own, "after a restore");
+        let host = Host::start(&restored);
+        check_order(module, &network::enroll(&[&host], "client", &[]), &own, "over TLS");
+        assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
+    }
+}
+
+/// Restores a backup of this token in a new folder, and returns the configuration there.
+fn restored_copy(config: &Path) -> (tempfile::TempDir, std::path::PathBuf) {
+    let (folder, restored) = cheap_config();
+    let [key, backup] = ["recovery.key", "backup"].map(|name| folder.path().join(name).display().to_string());
+    let generated =
+        network::answer(config, &["backup", "recovery-key", "generate", "--out", &key]).to_string();
+    let public = generated.split('"').find(|word| word.starts_with("strongroom-recovery-"));
+    network::answer(
+        config,
+        &["backup", "create", "--recipient", public.expect("a recipient"), "--out", &backup],
+    );
+    network::answer(&restored, &["backup", "restore", &backup, "--recovery-key", &key]);
+    (folder, restored)
+}
+
+/// Another host of a cluster, or a token from an earlier release, has the records in another order in its file.
+#[test]
+fn keys_are_oldest_first_whatever_their_order_in_the_file() {
+    let alone = Alone::with_token();
+    let module = &alone.module;
+    let session = module.user();
+    let names: Vec<_> = (0..8).map(|number| format!("key {number}")).collect();
+    for name in &names {
+        create(module, session, CKO_SECRET_KEY, name, &[yes(CKA_TOKEN)]);
+    }
+    assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
+    let file = rusqlite::Connection::open(alone.folder().join("token.db")).expect("the file");
+    file.execute("UPDATE records SET rowid = 1000 - rowid", []).expect("reversed rows");
+    drop(file);
+    module.initialize(&alone.config).expect("C_Initialize");
+    assert_eq!(search(module, module.user(), &[bytes(CKA_LABEL, LABEL)]), names);
+}
