@@ -47,17 +47,17 @@ impl Store {
         connection: &Connection,
         kind: Kind,
         id: Id,
-        checked: &mut Option<(u16, Result<()>)>,
+        checked: &mut Option<(u16, Result<digest::Bucket>)>,
     ) -> Loaded {
-        let bucket = digest::bucket(id);
-        match checked {
-            Some((last, whole)) if *last == bucket => *whole,
-            _ => checked.insert((bucket, digest::check_bucket(connection, id))).1,
-        }?;
+        let number = digest::bucket(id);
+        checked.take_if(|(last, _)| *last != number);
+        let (_, bucket) = checked.get_or_insert_with(|| (number, digest::check_bucket(connection, id)));
+        let bucket = bucket.as_ref().map_err(|error| *error)?;
         let Some((record, element, row_id)) = select_with_row(connection, kind, id)? else {
             digest::check_absent(connection, kind, id)?;
             return Ok(None);
         };
+        bucket.check_contains(id, &element)?;
         let row = RecordRow { keys: keys_of(connection, id)?, terms: terms_of(connection, id)?, record };
         digest::check_element_of(&self.keys, &row, &element)?;
         Ok(Some((row, row_id)))

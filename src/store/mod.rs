@@ -204,12 +204,13 @@ impl Store {
 
     fn load_in(&self, connection: &Connection, kind: Kind, id: Id) -> Result<Option<(Record, RowId)>> {
         let record = select_with_row(connection, kind, id)?;
-        digest::check_bucket(connection, id)?;
+        let bucket = digest::check_bucket(connection, id)?;
         self.check_root(connection)?;
         let Some((record, element, row)) = record else {
             digest::check_absent(connection, kind, id)?;
             return Ok(None);
         };
+        bucket.check_contains(id, &element)?;
         digest::check_element(connection, &self.keys, &record, &element)?;
         Ok(Some((record, row)))
     }

@@ -50,10 +50,11 @@ pub(super) fn present(connection: &Connection, id: Id) -> Result<Option<Header>>
 pub(super) fn whole_of(connection: &Connection, id: Id) -> Result<Option<(RecordRow, Vec<u8>)>> {
     let mut statement =
         connection.prepare_cached(&of_id(&format!("{HEADER}, body, element"))).map_err(sql)?;
-    let read = |row: &rusqlite::Row<'_>| Ok((header(row), row.get(7)?, row.get(8)?));
+    let read = |row: &rusqlite::Row<'_>| Ok((header(row), row.get(7)?, row.get::<_, Vec<u8>>(8)?));
     let Some((header, body, element)) = statement.query_row([id.0], read).optional().map_err(sql)? else {
         return Ok(None);
     };
+    super::digest::check_indexed(connection, id, &element)?;
     let record = Record { header: header?, body };
     let whole = RecordRow { record, keys: keys_of(connection, id)?, terms: terms_of(connection, id)? };
     Ok(Some((whole, element)))

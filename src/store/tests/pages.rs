@@ -38,6 +38,13 @@ fn assert_never_altered(config: &SlotConfig, expected: &Expected, what: &str) ->
             Err(_) => refused = true,
         }
     }
+    let ids = expected.iter().map(|(id, _)| Id([*id; 16])).collect();
+    let _ = store.load_many(Kind::Object, ids, &mut |id, row| {
+        if let Ok(Some((row, _))) = row {
+            assert_eq!(store.load(Kind::Object, id), Ok(Some(row.record)), "{id} in a list after {what}");
+        }
+        Ok(())
+    });
     match store.verify() {
         Ok(report) => assert!(!refused || !report.faults.is_empty(), "verify saw nothing after {what}"),
         Err(_) => refused = true,
