@@ -174,3 +174,22 @@ fn keys_are_oldest_first_whatever_their_order_in_the_file() {
     module.initialize(&alone.config).expect("C_Initialize");
     assert_eq!(search(module, module.user(), &[bytes(CKA_LABEL, LABEL)]), names);
 }
+
+/// OpenSSL's provider reads the profile objects while it starts, by handles from an earlier search.
+#[test]
+fn handles_of_profile_objects_survive_a_restart_of_the_service() {
+    let alone = Alone::with_token();
+    let (module, profiles) = (&alone.module, [number(CKA_CLASS, CKO_PROFILE)]);
+    let in_process = module.find(module.user(), &profiles).expect("a search");
+    let service = Service::start(&alone.config);
+    let session = reconnect(module, &service.client);
+    let found = module.find(session, &profiles).expect("a search");
+    let read = || found.iter().map(|one| module.attribute(session, *one, CKA_PROFILE_ID)).collect::<Vec<_>>();
+    let before = read();
+    assert!(!before.is_empty() && before.iter().all(Result::is_ok), "{before:?}");
+    drop(service);
+    let _service = Service::start(&alone.config);
+    assert_eq!(read(), before);
+    assert_eq!(found, in_process);
+    assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
+}

@@ -121,14 +121,16 @@ impl Index {
         }
     }
 
+    /// An index with the built-in objects, whose handles count from 1.
     pub fn new() -> Index {
         Index::empty().with_profile()
     }
 
     /// An index with lasting handles. Those of objects in memory begin after `last`, so the handle of an application that
-    /// ended means nothing to the next.
+    /// ended means nothing to the next. The built-in objects have the same handles in every index.
     pub fn lasting(last: Handle) -> Index {
-        Index { last, naming: Naming::Lasting(None), ..Index::empty() }.with_profile()
+        let index = Index::new();
+        Index { last: last.max(index.last), naming: Naming::Lasting(None), ..index }
     }
 
     fn with_profile(mut self) -> Index {
