@@ -193,7 +193,8 @@ pub unsafe fn room<'a>(pointer: *mut u8, count: CK_ULONG) -> Result<&'a mut [u8]
     Ok(unsafe { std::slice::from_raw_parts_mut(pointer, count) })
 }
 
-/// Writes a list and its count, by the same convention as [`with_output`].
+/// Writes a list and its count, by the same convention as [`with_output`]. The list is written at once, so it is one
+/// piece of a service's response: released clients accept at most 10,000 pieces.
 ///
 /// # Safety
 /// `list` is NULL or has room for as many items as `count` says.
@@ -208,7 +209,12 @@ pub unsafe fn write_list<T: Copy>(list: *mut T, count: *mut CK_ULONG, items: &[T
         if room < items.len() as CK_ULONG {
             return Err(Error::BufferTooSmall);
         }
-        items.iter().enumerate().try_for_each(|(place, item)| write(list.wrapping_add(place), *item))
+        if !items.is_empty() {
+            let list = at(list, size_of_val(items), Access::Write)?;
+            // As bytes, because the list need not be aligned.
+            std::ptr::copy_nonoverlapping(items.as_ptr().cast::<u8>(), list.cast(), size_of_val(items));
+        }
+        Ok(())
     }
 }
 
