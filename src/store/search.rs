@@ -126,6 +126,58 @@ pub(super) fn search<T: Found>(
     Ok(())
 }
 
+/// The queries that list a user's objects. `keys` has no index by holder, so there are two plans with the same results.
+struct Plan {
+    /// The ids of the user's records by rowid, as one value: a result row for each would cost a quarter more. Only
+    /// objects have a user as their owner.
+    owned: &'static str,
+    /// Those of them whose wrapped data key has another length than ?3.
+    given: &'static str,
+}
+
+/// Does not read the records and data keys of other users.
+const BY_INDEX: Plan = Plan {
+    owned: "SELECT group_concat(id, '') FROM records INDEXED BY records_by_owner WHERE kind = 3 AND owner = ?",
+    given: "SELECT r.rowid, r.id FROM records r CROSS JOIN keys k ON k.object = r.id AND k.holder = ?2 \
+        WHERE r.kind = ?1 AND r.owner = ?2 AND length(k.wrapped) <> ?3",
+};
+
+/// Reads both tables once. Less than half the cost for a user who owns the whole token.
+const BY_SCAN: Plan = Plan {
+    owned: "SELECT group_concat(id, '') FROM records NOT INDEXED WHERE owner = ?",
+    given: "SELECT r.rowid, r.id FROM keys k CROSS JOIN records r ON r.kind = ?1 AND r.id = k.object \
+        WHERE length(k.wrapped) <> ?3 AND +k.holder = ?2 AND +r.owner = ?2",
+};
+
+/// An estimate from a few evenly spaced rows. Counting would cost a third of the list itself.
+fn owns_most_records(connection: &Connection, user: Id) -> Result<bool> {
+    const SAMPLES: i64 = 5;
+    let query = "SELECT owner FROM records WHERE rowid > (SELECT max(rowid) FROM records) / ?1 * ?2 LIMIT 1";
+    let mut statement = connection.prepare_cached(query).map_err(sql)?;
+    let mut owned = 0;
+    for sample in 1..=SAMPLES {
+        let is_user = |row: &Row<'_>| Ok(row.get_ref(0)?.as_bytes().is_ok_and(|owner| owner == user.0));
+        let is_owned = statement.query_row([SAMPLES + 1, sample], is_user).optional().map_err(sql)?;
+        owned += i64::from(is_owned == Some(true));
+    }
+    Ok(owned > SAMPLES / 2)
+}
+
+/// Runs [`Plan::owned`].
+fn concatenated_ids(connection: &Connection, query: &str, user: Id) -> Result<Vec<Id>> {
+    let mut statement = connection.prepare_cached(query).map_err(sql)?;
+    let mut rows = statement.query([user.0]).map_err(sql)?;
+    let Some(row) = rows.next().map_err(sql)? else { return Ok(Vec::new()) };
+    // NULL if the user has no objects.
+    let (ids, []) = row.get_ref(0).map_err(sql)?.as_bytes().unwrap_or_default().as_chunks() else {
+        return Err(Error::DeviceError.because("an id of the wrong length"));
+    };
+    let mut found = Vec::new();
+    found.try_reserve_exact(ids.len()).map_err(|_| Error::HostMemory)?;
+    found.extend(ids.iter().copied().map(Id));
+    Ok(found)
+}
+
 /// As [`super::Store::objects_of`].
 pub(super) fn objects_of(
     connection: &Connection,
@@ -134,23 +186,12 @@ pub(super) fn objects_of(
     own_length: usize,
     shared: &Term,
 ) -> Result<(Vec<Id>, Vec<Id>)> {
-    /// Looking up one data key costs about as much as scanning this many.
-    const LOOKUP_COST: usize = 8;
-    // `keys` has no index by holder. So either the data key of each of the user's objects is looked up, or all are scanned.
-    const GIVEN_BY_LOOKUP: &str = "SELECT r.rowid, r.id FROM records r CROSS JOIN keys k \
-        ON k.object = r.id AND k.holder = ?2 WHERE r.kind = ?1 AND r.owner = ?2 AND length(k.wrapped) <> ?3";
-    const GIVEN_BY_SCAN: &str = "SELECT r.rowid, r.id FROM keys k CROSS JOIN records r \
-        ON r.kind = ?1 AND r.id = k.object WHERE length(k.wrapped) <> ?3 AND +k.holder = ?2 AND +r.owner = ?2";
     const SHARED: &str = "SELECT r.rowid, r.id FROM terms t CROSS JOIN records r \
         ON r.kind = ?1 AND r.id = t.object WHERE t.term = ?2";
-
-    let mut owned: Vec<Id> = Vec::new();
-    search(connection, Kind::Object, user, &[], &mut owned)?;
-    let mut last_row = connection.prepare_cached("SELECT ifnull(max(rowid), 0) FROM records").map_err(sql)?;
-    let records: i64 = last_row.query_row([], |row| row.get(0)).map_err(sql)?;
-    let given = if ((owned.len() * LOOKUP_COST) as i64) < records { GIVEN_BY_LOOKUP } else { GIVEN_BY_SCAN };
+    let plan = if owns_most_records(connection, user)? { BY_SCAN } else { BY_INDEX };
+    let mut owned = concatenated_ids(connection, plan.owned, user)?;
     let (kind, mut others) = (Kind::Object as u8, Vec::new());
-    append_rows(connection, given, params![kind, user.0, own_length as i64], &mut others)?;
+    append_rows(connection, plan.given, params![kind, user.0, own_length as i64], &mut others)?;
     if !others.is_empty() {
         let given: HashSet<Id> = others.iter().map(|(_, id)| *id).collect();
         owned.retain(|id| !given.contains(id));

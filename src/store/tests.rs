@@ -51,6 +51,18 @@ fn a_commit_between_two_forks_is_seen() {
 }
 
 #[test]
+fn a_record_keeps_its_position_when_this_host_or_another_modifies_it() {
+    let (_folder, _config, store) = fresh();
+    for id in [3, 1, 2] {
+        put(&store, id, 1, "first").unwrap();
+    }
+    put(&store, 3, 2, "second").unwrap();
+    let received = store.whole(Id([1; 16])).unwrap().unwrap();
+    store.write(|change| change.adopt(&received)).unwrap();
+    assert_eq!(store.ids(Kind::Object, &[Id::NONE], &[]).unwrap(), [3, 1, 2].map(|id| Id([id; 16])));
+}
+
+#[test]
 fn what_is_written_comes_back_in_every_process() {
     let (_folder, config, store) = fresh();
     let other = Store::open(&config).unwrap();

@@ -160,6 +160,7 @@ impl Token {
             let mut missed = Vec::new();
             // A damaged object is named in the log and left out; the others are served.
             let candidates = self.candidates(&store, access, template)?;
+            found.try_reserve_exact(candidates.len()).map_err(|_| Error::HostMemory)?;
             self.open_all(&store, access.login, candidates, &mut |id, cached| match cached
                 .filter(|cached| self.matches(access, &cached.opened, template, holder_changes))
             {
