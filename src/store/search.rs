@@ -5,9 +5,9 @@
 use super::connection::sql;
 use super::record::{HEADER, header};
 use super::seal::Keys;
-use super::{Header, Id, Kind, Record, Term};
+use super::{Header, Id, Kind, Record, Term, change};
 use crate::error::{Error, Result};
-use rusqlite::{Connection, OptionalExtension, Params, Row, params};
+use rusqlite::{Connection, OptionalExtension, Row, params};
 use std::collections::HashSet;
 
 /// SQLite's rowid of a record: the order in which records were added to this file. It stays the same when a record is
@@ -128,30 +128,29 @@ pub(super) fn search<T: Found>(
 
 /// The queries that list a user's objects. `keys` has no index by holder, so there are two plans with the same results.
 struct Plan {
-    /// The ids of the user's records by rowid, as one value: a result row for each would cost a quarter more. Only
+    /// The ids of the user's records by rowid, as one value with commas: a result row for each would cost a quarter more. Only
     /// objects have a user as their owner.
     owned: &'static str,
-    /// Those of them whose wrapped data key has another length than ?3.
+    /// Objects whose data key, as wrapped for the user ?1, has another length than ?2. At least all that the user owns.
     given: &'static str,
 }
 
 /// Does not read the records and data keys of other users.
 const BY_INDEX: Plan = Plan {
-    owned: "SELECT group_concat(id, '') FROM records INDEXED BY records_by_owner WHERE kind = 3 AND owner = ?",
-    given: "SELECT r.rowid, r.id FROM records r CROSS JOIN keys k ON k.object = r.id AND k.holder = ?2 \
-        WHERE r.kind = ?1 AND r.owner = ?2 AND length(k.wrapped) <> ?3",
+    owned: "SELECT group_concat(id) FROM records INDEXED BY records_by_owner WHERE kind = 3 AND owner = ?",
+    given: "SELECT r.id FROM records r CROSS JOIN keys k ON k.object = r.id AND k.holder = ?1 \
+        WHERE r.kind = 3 AND r.owner = ?1 AND length(k.wrapped) <> ?2",
 };
 
 /// Reads both tables once. Less than half the cost for a user who owns the whole token.
 const BY_SCAN: Plan = Plan {
-    owned: "SELECT group_concat(id, '') FROM records NOT INDEXED WHERE owner = ?",
-    given: "SELECT r.rowid, r.id FROM keys k CROSS JOIN records r ON r.kind = ?1 AND r.id = k.object \
-        WHERE length(k.wrapped) <> ?3 AND +k.holder = ?2 AND +r.owner = ?2",
+    owned: "SELECT group_concat(id) FROM records NOT INDEXED WHERE owner = ?",
+    given: "SELECT object FROM keys WHERE length(wrapped) <> ?2 AND +holder = ?1",
 };
 
 /// An estimate from a few evenly spaced rows. Counting would cost a third of the list itself.
 fn owns_most_records(connection: &Connection, user: Id) -> Result<bool> {
-    const SAMPLES: i64 = 5;
+    const SAMPLES: i64 = 3;
     let query = "SELECT owner FROM records WHERE rowid > (SELECT max(rowid) FROM records) / ?1 * ?2 LIMIT 1";
     let mut statement = connection.prepare_cached(query).map_err(sql)?;
     let mut owned = 0;
@@ -169,12 +168,14 @@ fn concatenated_ids(connection: &Connection, query: &str, user: Id) -> Result<Ve
     let mut rows = statement.query([user.0]).map_err(sql)?;
     let Some(row) = rows.next().map_err(sql)? else { return Ok(Vec::new()) };
     // NULL if the user has no objects.
-    let (ids, []) = row.get_ref(0).map_err(sql)?.as_bytes().unwrap_or_default().as_chunks() else {
-        return Err(Error::DeviceError.because("an id of the wrong length"));
-    };
+    let bytes = row.get_ref(0).map_err(sql)?.as_bytes().unwrap_or_default();
+    let (with_commas, last) = bytes.as_chunks::<17>();
     let mut found = Vec::new();
-    found.try_reserve_exact(ids.len()).map_err(|_| Error::HostMemory)?;
-    found.extend(ids.iter().copied().map(Id));
+    found.try_reserve_exact(with_commas.len() + 1).map_err(|_| Error::HostMemory)?;
+    found.extend(with_commas.iter().map(|[id @ .., _comma]| Id(*id)));
+    if !bytes.is_empty() {
+        found.push(Id::from_bytes(last)?);
+    }
     Ok(found)
 }
 
@@ -186,33 +187,31 @@ pub(super) fn objects_of(
     own_length: usize,
     shared: &Term,
 ) -> Result<(Vec<Id>, Vec<Id>)> {
-    const SHARED: &str = "SELECT r.rowid, r.id FROM terms t CROSS JOIN records r \
-        ON r.kind = ?1 AND r.id = t.object WHERE t.term = ?2";
     let plan = if owns_most_records(connection, user)? { BY_SCAN } else { BY_INDEX };
     let mut owned = concatenated_ids(connection, plan.owned, user)?;
-    let (kind, mut others) = (Kind::Object as u8, Vec::new());
-    append_rows(connection, plan.given, params![kind, user.0, own_length as i64], &mut others)?;
-    if !others.is_empty() {
-        let given: HashSet<Id> = others.iter().map(|(_, id)| *id).collect();
-        owned.retain(|id| !given.contains(id));
+    let given = change::ids(connection, plan.given, params![user.0, own_length as i64])?;
+    let mut others = find(connection, keys, Kind::Object, &[user], std::slice::from_ref(shared))?;
+    if !given.is_empty() {
+        let given: HashSet<Id> = given.into_iter().collect();
+        others.extend(owned.extract_if(.., |id| given.contains(id)));
     }
-    append_rows(connection, SHARED, params![kind, keys.term(user, shared)], &mut others)?;
-    others.sort_unstable();
-    Ok((owned, others.into_iter().map(|(_, id)| id).collect()))
+    Ok((owned, by_row(connection, others)?))
 }
 
-/// Appends the results of a query for rowid and id.
-fn append_rows(
-    connection: &Connection,
-    query: &str,
-    values: impl Params,
-    found: &mut Vec<(RowId, Id)>,
-) -> Result<()> {
-    let mut statement = connection.prepare_cached(query).map_err(sql)?;
-    let mut rows = statement.query(values).map_err(sql)?;
-    while let Some(row) = rows.next().map_err(sql)? {
-        found.try_reserve(1).map_err(|_| Error::HostMemory)?;
-        found.push((RowId(row.get(0).map_err(sql)?), row.get(1).map_err(sql)?));
+/// Sorts objects by [`RowId`], and drops ids that have no record.
+fn by_row(connection: &Connection, objects: Vec<Id>) -> Result<Vec<Id>> {
+    if objects.is_empty() {
+        return Ok(objects);
     }
-    Ok(())
+    let query = "SELECT rowid FROM records WHERE kind = ? AND id = ?";
+    let mut statement = connection.prepare_cached(query).map_err(sql)?;
+    let mut rows = Vec::new();
+    rows.try_reserve_exact(objects.len()).map_err(|_| Error::HostMemory)?;
+    for id in objects {
+        let row = statement.query_row(params![Kind::Object as u8, id.0], |row| row.get(0)).optional();
+        rows.extend(row.map_err(sql)?.map(|row| (RowId(row), id)));
+    }
+    rows.sort_unstable();
+    rows.dedup();
+    Ok(rows.into_iter().map(|(_, id)| id).collect())
 }

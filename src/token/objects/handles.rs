@@ -188,6 +188,9 @@ impl Index {
 
     /// Makes room for the handles of these records. Some of the records may have a handle already.
     pub fn reserve_for(&mut self, records: &[Id]) -> Result<()> {
+        if self.by_id.is_empty() {
+            return self.reserve(records.len());
+        }
         self.reserve(records.iter().filter(|id| !self.by_id.contains_key(id)).count())
     }
 

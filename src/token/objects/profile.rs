@@ -42,8 +42,10 @@ impl Token {
     /// again after the login. A private key without a public half in the token, as Java makes them, breaks the promise.
     pub fn shows_keys_of_certificates(&self) -> Result<bool> {
         let store = self.looked()?;
-        let owners = owners(&store)?;
-        for id in self.ids_of_certificates(&store)? {
+        let certificates = self.ids_of_certificates(&store)?;
+        // Each search that matches the profile asks, and a token may have thousands of users.
+        let owners = if certificates.is_empty() { Vec::new() } else { owners(&store)? };
+        for id in certificates {
             let seen = !halves(&store, &[Id::NONE], CKO_PUBLIC_KEY, Some(&id))?.is_empty()
                 || !halves(&store, &[Id::NONE], CKO_PRIVATE_KEY, Some(&id))?.is_empty();
             if !seen && !halves(&store, &owners, CKO_PRIVATE_KEY, Some(&id))?.is_empty() {
