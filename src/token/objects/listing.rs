@@ -39,7 +39,12 @@ impl Token {
             let mut ids = self.candidates(&store, access, &plain)?;
             if after != Id::NONE || ids.len() > most {
                 ids.retain(|id| *id > after);
-                ids.sort_unstable();
+                // Only this page is sorted: a token of a million keys has some sixty pages.
+                if ids.len() > most {
+                    ids.select_nth_unstable(most);
+                }
+                let length = most.min(ids.len());
+                ids[..length].sort_unstable();
             }
             page = Page { more: ids.len().saturating_sub(most), ..Page::default() };
             ids.truncate(most);
