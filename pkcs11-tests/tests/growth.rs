@@ -3,20 +3,40 @@
 //! The tests measure processor time, which is the same on a busy machine, and compare it with that for a smaller token
 //! on the same machine. GROWTH=KEYS,USERS (`ci/soak`) makes a token of that size with a release build. Then a list may
 //! take at most a tenth of a millisecond for each line.
+//!
+//! Searches and `key list` also run through a service, whose processor time is measured. The cost of searches in the
+//! process is counted in instructions, by callgrind.
 
 use cryptoki_sys::*;
-use pkcs11_tests::keys::{bytes, number, yes};
-use pkcs11_tests::{Module, PIN, RW, SO_PIN, cheap_config, tool_path};
+use pkcs11_tests::keys::{Attribute, bytes, number, template, yes};
+use pkcs11_tests::service::Service;
+use pkcs11_tests::{Module, PIN, RW, SO_PIN, call, cheap_config, module_path, tool_path};
+use std::collections::HashSet;
 use std::io::Read;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::time::Duration;
+use std::ptr::null_mut;
+use std::time::{Duration, Instant};
 
 /// The most that ten times the size may cost. Linear work costs ten times as much; work that looks at everything for
 /// each item costs a hundred times.
 const MOST: u32 = 16;
 /// Processor time of a release build for each key, user or entry that a list shows.
 const EACH: Duration = Duration::from_micros(100);
+
+/// So many keys have the CKA_ID [`SHARED_ID`], whatever the size of the token.
+const FEW: usize = 40;
+const SHARED_ID: &[u8] = b"few";
+
+/// The most instructions of a release build for the searches of [`role_search`], among 1,000 and among 10,000 keys.
+/// They are the counts of commit 639b18e. The first list of all handles has a twentieth more: it also scans the records of
+/// this token's 600 users.
+const CEILINGS: [(&str, [u64; 2]); 4] = [
+    ("40 keys, first search", [4_800_000; 2]),
+    ("40 keys, second search", [193_000; 2]),
+    ("all handles, first search", [2_140_000, 19_300_000]),
+    ("all handles, second search", [2_040_000, 18_300_000]),
+];
 
 /// Makes AES keys on the token in several threads, which share the waits for the disk.
 fn make_keys(module: &Module, numbers: std::ops::Range<usize>) {
@@ -28,8 +48,9 @@ fn make_keys(module: &Module, numbers: std::ops::Range<usize>) {
                 let session = module.session(RW).expect("session");
                 for key in numbers {
                     let label = format!("key-{key}");
-                    let template =
-                        [yes(CKA_TOKEN), number(CKA_VALUE_LEN, 32), bytes(CKA_LABEL, label.as_bytes())];
+                    let mut template =
+                        vec![yes(CKA_TOKEN), number(CKA_VALUE_LEN, 32), bytes(CKA_LABEL, label.as_bytes())];
+                    template.extend((key < FEW).then(|| bytes(CKA_ID, SHARED_ID)));
                     module.generate(session, CKM_AES_KEY_GEN, &template).expect("a key");
                 }
             });
@@ -75,7 +96,12 @@ fn run(config: &Path, words: &[&str]) -> (Duration, usize) {
 }
 
 /// Makes a tenth of the keys and users, and then the rest. Returns the processor time of each list for both sizes.
-fn lists(keys: usize, users: usize) -> Vec<(String, [Duration; 2])> {
+/// `at_each_size` gets the token's configuration, which has no session meanwhile, and its number of keys.
+fn lists(
+    keys: usize,
+    users: usize,
+    at_each_size: &mut dyn FnMut(&Module, &Path, usize),
+) -> Vec<(String, [Duration; 2])> {
     let (_folder, config) = cheap_config();
     let module = Module::load();
     module.initialize(&config).expect("C_Initialize");
@@ -94,6 +120,10 @@ fn lists(keys: usize, users: usize) -> Vec<(String, [Duration; 2])> {
             let least = if words[0] == "user" { people } else { there };
             assert!(lines > least || words.contains(&"--json"), "{words:?}: {lines} lines");
         }
+        assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
+        at_each_size(&module, &config, there);
+        module.initialize(&config).expect("C_Initialize");
+        module.user();
     }
     make_keys(&module, keys..keys + 1);
     a_terminal_shows_a_page(&config, keys + 1);
@@ -115,12 +145,149 @@ fn a_terminal_shows_a_page(config: &Path, keys: usize) {
     assert_eq!(shown.matches("key-").count(), 10_000);
 }
 
+/// One search, with one C_FindObjects for all results. Returns their number.
+fn search(
+    module: &Module,
+    session: CK_SESSION_HANDLE,
+    attributes: &mut [CK_ATTRIBUTE],
+    found: &mut [CK_OBJECT_HANDLE],
+) -> usize {
+    let (length, mut count) = (attributes.len() as CK_ULONG, 0);
+    assert_eq!(call!(module, C_FindObjectsInit, session, attributes.as_mut_ptr(), length), CKR_OK);
+    let most = found.len() as CK_ULONG;
+    assert_eq!(call!(module, C_FindObjects, session, found.as_mut_ptr(), most, &mut count), CKR_OK);
+    assert_eq!(call!(module, C_FindObjectsFinal, session), CKR_OK);
+    count as usize
+}
+
+/// The processor time that a service has used so far, in all its threads.
+fn processor_time(service: &Service) -> Duration {
+    let (mut clock, mut time) = (0, libc::timespec { tv_sec: 0, tv_nsec: 0 });
+    // SAFETY: both results are ours, and the process is a child that was not waited for.
+    unsafe {
+        assert_eq!(libc::clock_getcpuclockid(service.process() as i32, &mut clock), 0);
+        assert_eq!(libc::clock_gettime(clock, &mut time), 0);
+    }
+    Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
+}
+
+/// Searches and lists all keys at a socket. Returns the service's processor time for the searches, and for the list.
+fn through_a_service(module: &Module, config: &Path, keys: usize) -> [Duration; 2] {
+    let service = Service::start(config);
+    module.initialize(&service.client).expect("C_Initialize");
+    let session = module.user();
+    let find = |name: &str, attributes: &[Attribute]| {
+        let (mut found, start) = (vec![0; keys + 100], Instant::now());
+        let count = search(module, session, &mut template(attributes), &mut found);
+        let (time, mib) = (start.elapsed(), service.resident() >> 20);
+        println!("at a service, {name}: {count} results in {time:?}; the service has {mib} MiB");
+        found.truncate(count);
+        found
+    };
+    let start = processor_time(&service);
+    let all = find("all handles", &[]);
+    let by_class = find("by class", &[number(CKA_CLASS, CKO_SECRET_KEY)]);
+    let searched = processor_time(&service);
+    assert_eq!(by_class.len(), keys);
+    // Threads create the keys, so the two searches may order neighbours differently.
+    let (stored, built_in) = all.split_at(keys);
+    assert!(HashSet::<&CK_OBJECT_HANDLE>::from_iter(stored) == HashSet::from_iter(&by_class));
+    assert_eq!(built_in[0], find("profiles", &[number(CKA_CLASS, CKO_PROFILE)])[0]);
+    assert_eq!(find("by id", &[bytes(CKA_ID, SHARED_ID)]).len(), FEW);
+    assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
+    let (before_list, list_start) = (processor_time(&service), Instant::now());
+    let (_, lines) = run(&service.client, &["key", "list"]);
+    println!("at a service, key list: {lines} lines in {:?}", list_start.elapsed());
+    assert!(lines > keys, "{lines} lines");
+    [searched - start, processor_time(&service) - before_list]
+}
+
+/// The searches of [`CEILINGS`], in a new process.
 #[test]
-fn lists_grow_with_what_they_show() {
-    for (name, [tenth, all]) in lists(10_000, 600) {
+#[ignore = "the role that is counted"]
+fn role_search() {
+    let module = Module::load();
+    assert_eq!(call!(module, C_Initialize, null_mut()), CKR_OK);
+    let (session, few) = (module.user(), [bytes(CKA_ID, SHARED_ID)]);
+    let mut found = vec![0; 20_000];
+    for attributes in [&few[..], &few, &[], &[]] {
+        let (mut attributes, mut count) = (template(attributes), 0);
+        while_counting(&mut || count = search(&module, session, &mut attributes, &mut found));
+        assert!(if attributes.is_empty() { count > 1000 } else { count == FEW }, "{count} results");
+    }
+}
+
+/// Callgrind counts only what runs in here, and writes one file for each call.
+#[inline(never)]
+#[unsafe(no_mangle)]
+fn while_counting(work: &mut dyn FnMut()) {
+    work();
+}
+
+/// The instructions of each search of [`role_search`].
+fn count_instructions(config: &Path) -> [u64; 4] {
+    let folder = tempfile::tempdir().expect("temporary folder");
+    let out = folder.path().join("counts");
+    let mut valgrind = Command::new("valgrind");
+    valgrind.args(["--tool=callgrind", "--toggle-collect=while_counting", "--dump-after=while_counting"]);
+    valgrind.arg(format!("--callgrind-out-file={}", out.display()));
+    valgrind.arg(std::env::current_exe().expect("this program"));
+    valgrind.args(["--exact", "role_search", "--ignored", "--test-threads=1"]);
+    let ran = valgrind.env("STRONGROOM_CONFIG", config).output().expect("valgrind");
+    assert!(ran.status.success(), "{ran:?}");
+    [1, 2, 3, 4].map(|part| {
+        let counts = std::fs::read_to_string(out.with_extension(part.to_string())).expect("counts");
+        let total = counts.lines().find_map(|line| line.strip_prefix("totals: "));
+        total.and_then(|total| total.parse().ok()).expect("a total")
+    })
+}
+
+/// `counts`: those of [`count_instructions`] among 1,000 and among 10,000 keys.
+fn check_instructions(counts: [[u64; 4]; 2]) {
+    let is_release_build = module_path().to_string_lossy().contains("/release/");
+    println!("instructions of searches: {counts:?}");
+    for (place, (name, ceilings)) in CEILINGS.into_iter().enumerate() {
+        let [tenth, all] = counts.map(|counts| counts[place]);
+        // A few results cost a little more in a large token, because its B-trees are deeper and its buckets fuller.
+        let most = if ceilings[0] == ceilings[1] { tenth * 3 / 2 } else { tenth * 11 };
+        assert!(all <= most, "{name}: {tenth} instructions among 1,000 keys, {all} among 10,000");
+        let is_below = tenth <= ceilings[0] && all <= ceilings[1];
+        assert!(is_below || !is_release_build, "{name}: {tenth} and {all}, above {ceilings:?}");
+    }
+}
+
+#[test]
+fn lists_and_searches_grow_with_their_results() {
+    let (mut at_service, mut instructions) = (Vec::new(), Vec::new());
+    let mut times = lists(10_000, 600, &mut |module, config, keys| {
+        instructions.push(count_instructions(config));
+        at_service.push(through_a_service(module, config, keys));
+    });
+    check_instructions([instructions[0], instructions[1]]);
+    for (place, name) in ["searches at a service", "key list at a service"].into_iter().enumerate() {
+        times.push((name.into(), [at_service[0][place], at_service[1][place]]));
+    }
+    for (name, [tenth, all]) in times {
         println!("{name}: {tenth:?}, then {all:?}");
         assert!(all < tenth * MOST, "{name}: {tenth:?} for a tenth, {all:?} for all");
     }
+}
+
+#[test]
+#[ignore = "makes a very large token: ci/bench search"]
+fn searches_of_a_very_large_token_at_a_service() {
+    let keys = std::env::var("KEYS").expect("KEYS=NUMBER").parse().expect("a number of keys");
+    let (_folder, config) = cheap_config();
+    let module = Module::load();
+    module.initialize(&config).expect("C_Initialize");
+    module.make_token();
+    module.user();
+    let start = Instant::now();
+    make_keys(&module, 0..keys);
+    println!("created {keys} keys in {:?}", start.elapsed());
+    assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
+    let [searches, list] = through_a_service(&module, &config, keys);
+    println!("processor time of the service: {searches:?} for both large searches, {list:?} for key list");
 }
 
 #[test]
@@ -129,7 +296,7 @@ fn daily_lists_of_a_very_large_token() {
     let sizes = std::env::var("GROWTH").expect("GROWTH=KEYS,USERS");
     let (keys, users) = sizes.split_once(',').expect("GROWTH=KEYS,USERS");
     let (keys, users) = (keys.parse().expect("keys"), users.parse().expect("users"));
-    for (name, [_, all]) in lists(keys, users) {
+    for (name, [_, all]) in lists(keys, users, &mut |_, _, _| ()) {
         println!("{name}: {all:?} of processor time");
         let shown = if name.starts_with("user") { users } else { keys };
         assert!(all < EACH * shown as u32, "{name} takes {all:?}");
