@@ -101,8 +101,15 @@ impl Hosts {
         self.all.iter().map(|host| &host.service)
     }
 
-    fn was_there(&self) -> bool {
+    /// Whether a service of this slot has answered this process or one of its ancestors.
+    pub fn was_there(&self) -> bool {
         self.services().any(Service::was_there)
+    }
+
+    /// Whether C_GetSlotInfo and C_GetSlotList report the token. It stays present while its service restarts.
+    pub fn is_present(&self) -> bool {
+        // Programs ask often, and an unreachable host would delay them each time.
+        self.dialer.slot.is_at_hosts() && self.is_expected() || self.is_there() || self.is_expected()
     }
 
     /// Whether a service answered before, and not all were away for long.
