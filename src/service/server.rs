@@ -269,8 +269,10 @@ pub fn accept<T: Send + 'static>(
             Err(error) => return Err(error),
         };
         let thread = std::thread::Builder::new().name("client".into()).stack_size(STACK);
-        let answered =
-            move || answer(connection).unwrap_or_else(|error| log::warn!("a connection ended: {error}"));
+        let answered = move || match answer(connection) {
+            Err(error) if !is_hang_up(&error) => log::warn!("a connection ended: {error}"),
+            _ => {}
+        };
         if let Err(error) = thread.spawn(answered) {
             log::warn!("a connection was closed, because there is no thread for it: {error}");
         }
@@ -304,12 +306,26 @@ fn has_hung_up(socket: &Socket) -> bool {
         .is_ok_and(|_| asked[0].revents().intersects(PollFlags::HUP | PollFlags::RDHUP))
 }
 
+/// Whether the client just closed its connection without reading the last response, as C_Finalize does.
+fn is_hang_up(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset)
+}
+
 fn is_passing(error: &io::Error) -> bool {
     use rustix::io::Errno;
     let passing = [Errno::CONNABORTED, Errno::INTR, Errno::MFILE, Errno::NFILE, Errno::NOBUFS, Errno::NOMEM];
     // Linux reports what went wrong on a new connection's way here.
-    let of_network =
-        [Errno::NETDOWN, Errno::NETUNREACH, Errno::HOSTDOWN, Errno::HOSTUNREACH, Errno::PROTO, Errno::PERM];
+    let of_network = [
+        Errno::NETDOWN,
+        Errno::NETUNREACH,
+        Errno::HOSTDOWN,
+        Errno::HOSTUNREACH,
+        Errno::PROTO,
+        Errno::PERM,
+        Errno::NOPROTOOPT,
+        Errno::NONET,
+        Errno::OPNOTSUPP,
+    ];
     error
         .raw_os_error()
         .is_some_and(|code| passing.iter().chain(&of_network).any(|one| one.raw_os_error() == code))
