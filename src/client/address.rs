@@ -25,6 +25,14 @@ impl Address {
         is_right.then(|| Address::Tls(text.to_owned()))
     }
 
+    /// `HOST:PORT`, unless this is a socket.
+    pub fn host(&self) -> Option<&str> {
+        match self {
+            Address::Unix(_) => None,
+            Address::Tls(host) => Some(host),
+        }
+    }
+
     /// The address as a configuration has it.
     pub fn with_scheme(&self) -> String {
         match self {

@@ -3,11 +3,16 @@
 //! A call may take minutes, such as one that makes an RSA key of 8192 bits. It keeps only its own connection waiting. So when
 //! nothing came for a while, the client asks the service over another one.
 
+use crate::polling::{Attempt, next_finished};
+use crate::resolver;
 use crate::socket::open;
+use crate::stream::{QUIETLY, Stream};
+use rustix::event::PollFlags;
+use rustix::net::send;
 use std::io::{Error, ErrorKind, Read, Result, Write};
-use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// The first byte of a connection that asks for a sign of life, or who is connected. Clients of p11-kit send the number of their
 /// protocol, which is small.
@@ -22,40 +27,36 @@ pub const ANSWER: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 20 }
 /// How long a connection waits for its greeting: as long as systemd lets a service start.
 pub const START: Duration = Duration::from_secs(90);
 
-/// A connection to `HOST:PORT`, and the address that took it. Each address of the name has so long.
-pub(crate) fn connect(host: &str, patience: Duration) -> Result<(TcpStream, SocketAddr)> {
-    let mut failure = Error::new(ErrorKind::NotFound, "its name has no address");
-    for address in host.to_socket_addrs()? {
-        match TcpStream::connect_timeout(&address, patience) {
-            Ok(stream) => return Ok((stream, address)),
-            Err(error) => failure = error,
+/// How long a host has to answer a health probe while another one could take over. One packet may be lost.
+pub(crate) const FAILOVER_TIMEOUT: Duration = Duration::from_millis(1200);
+/// The timeout of a health probe that only checks whether a host or address is available again.
+pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// Probes all of these addresses at once, and returns those that answer, the fastest first. Each has `timeout` to connect, and
+/// the same again to answer. Closing the connection is an answer, too.
+pub(crate) fn probe(addresses: &[SocketAddr], timeout: Duration) -> Vec<SocketAddr> {
+    let start = |address: &SocketAddr| Attempt::start(*address, timeout).ok();
+    let (mut attempts, mut answered) = (addresses.iter().filter_map(start).collect(), Vec::new());
+    while let Some(finished) = next_finished(&mut attempts, None) {
+        let Ok(attempt) = finished else { continue };
+        if attempt.events == PollFlags::IN {
+            answered.push(attempt.address);
+        } else if send(&attempt.socket, &[STATUS], QUIETLY).is_ok() {
+            attempts.push(Attempt { events: PollFlags::IN, deadline: Instant::now() + timeout, ..attempt });
         }
     }
-    Err(failure)
+    answered
 }
 
-/// Whether a service at `HOST:PORT` shows a sign of life within this time.
-pub fn answers(host: &str, patience: Duration) -> bool {
-    host.to_socket_addrs().is_ok_and(|mut addresses| addresses.any(|address| host_answers(address, patience)))
-}
-
-fn host_answers(address: SocketAddr, patience: Duration) -> bool {
-    let asked = TcpStream::connect_timeout(&address, patience).and_then(|stream| {
-        stream.set_read_timeout(Some(patience))?;
-        ask(stream)
+/// Whether the service at a Unix socket leaves a health probe unanswered. Its connections report any other failure.
+pub(crate) fn socket_hangs(path: &Path, timeout: Duration) -> bool {
+    let deadline = Instant::now() + timeout;
+    let asked = open(path, timeout).map(Stream::plain).and_then(|mut stream| {
+        stream.limit_to(Some(deadline))?;
+        stream.write_all(&[STATUS])?;
+        stream.read(&mut [0])
     });
-    asked.is_ok()
-}
-
-/// Being hung up on is an answer, too.
-fn ask(mut stream: impl Read + Write) -> Result<usize> {
-    stream.write_all(&[STATUS])?;
-    loop {
-        match stream.read(&mut [0]) {
-            Err(error) if error.kind() == ErrorKind::Interrupted => {}
-            done => return done,
-        }
-    }
+    asked.is_err_and(|error| named(error).kind() == ErrorKind::TimedOut)
 }
 
 /// The error of a connection for people: the system's words for a wait that was too long do not say what happened.
@@ -73,7 +74,8 @@ pub(crate) struct Watch {
 
 enum Place {
     Socket(PathBuf),
-    Host(SocketAddr),
+    /// `HOST:PORT`, and the one of its addresses that the connection goes to.
+    Host(String, SocketAddr),
 }
 
 impl Watch {
@@ -81,31 +83,68 @@ impl Watch {
         Watch { place: Place::Socket(path.to_owned()), answer: ANSWER }
     }
 
-    pub fn of_host(address: SocketAddr, answer: Duration) -> Watch {
-        Watch { place: Place::Host(address), answer }
+    pub fn of_host(host: &str, address: SocketAddr, answer: Duration) -> Watch {
+        Watch { place: Place::Host(host.to_owned(), address), answer }
+    }
+
+    /// The address at the other end of a TCP connection.
+    #[cfg(unix)]
+    pub fn peer(&self) -> Option<SocketAddr> {
+        match self.place {
+            Place::Socket(_) => None,
+            Place::Host(_, address) => Some(address),
+        }
     }
 
     /// How long nothing may move before the service is asked.
     pub fn silence(&self) -> Duration {
         match self.place {
             Place::Socket(_) => SILENCE,
-            Place::Host(_) => SILENCE_OF_HOST,
+            Place::Host(..) => SILENCE_OF_HOST,
         }
     }
 
-    /// `TimedOut` if the service shows no sign of life.
-    pub fn ask(&self) -> Result<()> {
+    /// `TimedOut` if the service answers no health probe in its time, or by the deadline.
+    pub fn ask(&self, deadline: Option<Instant>) -> Result<()> {
+        let left = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
+        let timeout = left.map_or(self.answer, |left| left.min(self.answer));
         let is_alive = match &self.place {
-            // What else is wrong with a socket's service, its connections tell.
-            Place::Socket(path) => !open(path, self.answer)
-                .and_then(ask)
-                .is_err_and(|error| error.kind() == ErrorKind::WouldBlock),
-            // Twice, because a packet may be lost.
-            Place::Host(address) => (0..2).any(|_| host_answers(*address, self.answer / 2)),
+            Place::Socket(path) => !socket_hangs(path, timeout),
+            Place::Host(host, address) => is_worth_waiting_for(host, *address, timeout),
         };
         let hangs = "it hangs: nothing came, and it does not answer others either";
         if is_alive { Ok(()) } else { Err(Error::new(ErrorKind::TimedOut, hangs)) }
     }
+}
+
+/// Whether this address of a host answers within the timeout. It gets only [`FAILOVER_TIMEOUT`] if another address of the same
+/// name answers. That must be checked, because both may belong to the same stalled machine.
+fn is_worth_waiting_for(host: &str, address: SocketAddr, mut timeout: Duration) -> bool {
+    // Twice, because a packet may be lost.
+    let answers = |timeout: Duration| (0..2).any(|_| !probe(&[address], timeout / 2).is_empty());
+    let mut others = resolver::cached(host);
+    others.retain(|other| *other != address);
+    if !others.is_empty() && timeout > FAILOVER_TIMEOUT {
+        if answers(FAILOVER_TIMEOUT) {
+            return true;
+        }
+        // Ask it once more with the others, in case the machine has just resumed.
+        let answered = probe(&[&others[..], &[address]].concat(), PROBE_TIMEOUT);
+        if answered.contains(&address) {
+            return true;
+        }
+        if let Some(other) = answered.first() {
+            resolver::demote(host, address);
+            resolver::promote(host, *other);
+            return false;
+        }
+        timeout = timeout.saturating_sub(FAILOVER_TIMEOUT + PROBE_TIMEOUT);
+    }
+    let is_alive = answers(timeout);
+    if !is_alive {
+        resolver::demote(host, address);
+    }
+    is_alive
 }
 
 #[cfg(test)]
@@ -118,7 +157,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("socket");
         let listener = UnixListener::bind(&path).unwrap();
-        let mut client = crate::stream::Stream::plain(open(&path, START).unwrap());
+        let mut client = Stream::plain(open(&path, START).unwrap());
         client.watch(Watch::of_socket(&path)).unwrap();
         let (call, _) = listener.accept().unwrap();
         std::thread::scope(|scope| {

@@ -1,34 +1,42 @@
 //! The connections to one service. All of them belong to one application there, so sessions and logins are the same for
-//! all threads. Each call has a connection to itself while it runs.
+//! all threads. Each call has a connection to itself while it runs. If the service accepts no further connection, calls share those
+//! that there are.
 
 use crate::RoomFor;
 use crate::address::{Address, MOST_HOSTS};
 use crate::alive;
 use crate::descriptors::Entry;
-use crate::dial::{self, Dialer, Times};
+use crate::dial::{self, Dialer, Target, Times};
 use crate::error::{Error, Result};
 use crate::incoming::Incoming;
 use crate::lock::locked;
+use crate::outage::{Breaker, MAX_WAIT};
 use crate::protocol::{self, Application, CHANGED, MOST_MARKS, VERSION};
+use crate::resolver::{self, Need};
 use crate::stream::Stream;
 use rustix::io::Errno;
 use rustix::net::{RecvFlags, SendFlags, recv, send};
 use std::io::{self, Read, Write};
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::net::SocketAddr;
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// The longest answer.
 const LONGEST: usize = u32::MAX as usize;
-
-/// How long a service may be away, for a restart, before a program hears of it.
-pub const AWAY: Duration = Duration::from_secs(30);
 
 /// How long it may take to hear from a service that may be gone.
 const A_MOMENT: Duration = Duration::from_secs(1);
 
 /// How long a program waits to connect to a host where it has nothing to lose, while another one could take its place.
 const FIRST_LOOK: Duration = Duration::from_millis(300);
+
+/// How long a new connection may take after a long outage, once the service has passed a health probe.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// After an additional connection has failed, the next one waits for this multiple of the time lost, within these bounds.
+const GROWTH_BACKOFF: u32 = 60;
+const MIN_GROWTH_PAUSE: Duration = Duration::from_secs(5);
+const MAX_GROWTH_PAUSE: Duration = Duration::from_secs(60);
 
 /// The place among a slot's hosts of the one that has this application.
 pub fn host_of(application: u64) -> usize {
@@ -37,13 +45,14 @@ pub fn host_of(application: u64) -> usize {
 
 pub struct Service {
     dialer: Arc<Dialer>,
+    breaker: Breaker,
+    /// Its index among the slot's hosts.
+    host: usize,
     address: Address,
     room_for: RoomFor,
-    /// A service answered before, to this program or to its parent.
-    was_there: AtomicBool,
     state: Mutex<State>,
-    /// Held while a thread connects, which may take long. Others then use its connection or its failure.
-    connecting: Mutex<()>,
+    /// Signalled when a connection is free, an attempt to connect is over, or the application has ended.
+    changed: Condvar,
 }
 
 #[derive(Default)]
@@ -54,11 +63,19 @@ struct State {
     application: Option<Application>,
     /// Connections without a call.
     idle: Vec<Line>,
+    /// How many of the application's connections are in a call.
+    in_use: usize,
+    /// The address at which the application is, if it is on another host.
+    peer: Option<SocketAddr>,
+    /// A thread is connecting, which may take long. Others wait for its result, or for a free connection.
+    is_connecting: bool,
+    /// How many threads wait.
+    waiting: usize,
+    /// An additional connection has failed, and no other is tried until then.
+    no_growth_until: Option<Instant>,
     /// The log says that there was no service.
     was_told: bool,
-    /// When the service first failed to answer.
-    away: Option<Instant>,
-    /// How often it did.
+    /// How often the service could not be reached.
     failures: u64,
     /// Counts the logins that ended.
     logins: u64,
@@ -154,36 +171,94 @@ impl Drop for Line {
 }
 
 impl State {
-    /// Ends the application. Returns its connections.
+    /// Ends the application. Returns its idle connections.
     fn end(&mut self) -> Vec<Line> {
-        self.application = None;
+        (self.application, self.peer, self.in_use, self.no_growth_until) = (None, None, 0, None);
         std::mem::take(&mut self.idle)
     }
 
-    /// A connection without a call, of the application with this number or of the present one.
-    fn line(&mut self, wanted: Option<u64>, manner: Manner) -> std::result::Result<Option<Line>, Missed> {
-        if wanted.is_some_and(|one| one != self.number || self.application.is_none()) {
-            return Err(Missed::Ended);
-        }
-        while let Some(line) = self.idle.pop() {
+    fn is_current(&self, number: u64) -> bool {
+        self.number == number && self.application.is_some()
+    }
+
+    fn has_connection(&self) -> bool {
+        self.in_use > 0 || !self.idle.is_empty()
+    }
+
+    /// Takes a connection without a call, but leaves `reserved` of them to threads that have waited longer.
+    fn take_idle(&mut self, manner: Manner, reserved: usize) -> Option<Line> {
+        while self.idle.len() > reserved {
+            let line = self.idle.pop()?;
             if line.is_open() && (!manner.once || line.is_answered()) {
-                return Ok(Some(line));
+                return Some(line);
             }
         }
-        Ok(None)
+        None
+    }
+}
+
+/// Counts a connection as in use until it is dropped, even by a panic.
+struct Lease<'a> {
+    service: &'a Service,
+    /// The number of the application.
+    number: u64,
+}
+
+impl Lease<'_> {
+    /// Makes the connection available to the next call. `keeps_login`: see [`Manner`].
+    fn give_back(self, mut line: Line, keeps_login: bool) {
+        let mut state = locked(&self.service.state);
+        if state.is_current(self.number) {
+            if keeps_login {
+                line.keeps = Some(state.logins);
+                line.entry.leave_to_children();
+            }
+            if line.keeps.is_none_or(|login| login == state.logins) {
+                state.idle.push(line);
+            }
+        }
+        self.end(&mut state);
+        std::mem::forget(self);
+    }
+
+    fn end(&self, state: &mut State) {
+        if state.is_current(self.number) {
+            state.in_use -= 1;
+        }
+        // Waking nobody would still be a system call.
+        if state.waiting > 0 {
+            self.service.changed.notify_one();
+        }
+    }
+}
+
+impl Drop for Lease<'_> {
+    fn drop(&mut self) {
+        self.end(&mut locked(&self.service.state));
+    }
+}
+
+/// Clears `State::is_connecting` when it is dropped, even by a panic.
+struct Connecting<'a>(&'a Service);
+
+impl Drop for Connecting<'_> {
+    fn drop(&mut self) {
+        locked(&self.0.state).is_connecting = false;
+        self.0.changed.notify_all();
     }
 }
 
 impl Service {
-    /// The service at this place among the slot's. `was_there`: a parent process reached it.
-    pub fn new(dialer: &Arc<Dialer>, host: usize, room_for: RoomFor, was_there: bool) -> Service {
+    /// The service at this index among the slot's.
+    pub fn new(dialer: &Arc<Dialer>, breaker: &Breaker, host: usize, room_for: RoomFor) -> Service {
         Service {
             dialer: Arc::clone(dialer),
+            breaker: breaker.clone(),
+            host,
             address: dialer.slot.service[host].clone(),
             room_for,
-            was_there: AtomicBool::new(was_there),
             state: Mutex::new(State { number: host as u64, ..State::default() }),
-            connecting: Mutex::default(),
+            changed: Condvar::new(),
         }
     }
 
@@ -191,13 +266,14 @@ impl Service {
         &self.address
     }
 
-    /// Whether a service answered before. Takes no lock, so a forked child may ask.
-    pub fn was_there(&self) -> bool {
-        self.was_there.load(Ordering::Relaxed)
+    /// Whether the service is reached without a network.
+    pub fn is_local(&self) -> bool {
+        self.address.host().is_none_or(|host| resolver::cached(host).iter().all(|one| one.ip().is_loopback()))
     }
 
-    pub fn is_away_for_long(&self) -> bool {
-        locked(&self.state).away.is_some_and(|since| since.elapsed() >= AWAY)
+    /// Tells the circuit breaker that the service has not answered from `since` on.
+    fn report_failure(&self, since: Instant) {
+        self.breaker.failed(self.host, since, self.is_local());
     }
 
     /// Tells if a service answers.
@@ -205,28 +281,28 @@ impl Service {
         let (is_known, was_told) = {
             let mut state = locked(&self.state);
             state.idle.retain(|line| line.is_open() && line.is_answered());
-            (!state.idle.is_empty(), state.was_told)
+            (state.has_connection(), state.was_told)
         };
+        if is_known {
+            return true;
+        }
         if let Address::Tls(_) = self.address {
             // Only the greeting shows whether the host accepts this client.
-            return is_known || self.call(None, manner, (&[], 0), |_| Ok(())).is_ok();
+            return self.call(None, manner, (&[], 0), |_| Ok(())).is_ok();
         }
-        let place = &self.address;
+        let (place, begun) = (&self.address, Instant::now());
+        let Err(error) = self.dialer.dial(place, Target::Any(Need::Urgent), self.times(false, manner)) else {
+            return true;
+        };
         // Programs that look for tokens first never get to a call that would log it.
-        let why = |error: &io::Error| match error.kind() {
+        match error.kind() {
             io::ErrorKind::Other => log::warn!("the service at {place} is not believed: {error}"),
             _ if was_told => {}
             _ => log::warn!("no service answers at {place}: {error}"),
-        };
-        let is_there =
-            is_known || self.dialer.dial(place, Times::of_socket(alive::START)).inspect_err(why).is_ok();
-        let mut state = locked(&self.state);
-        match is_there {
-            true => state.away = None,
-            false => drop(state.away.get_or_insert_with(Instant::now)),
         }
-        state.was_told |= !is_there;
-        is_there
+        self.report_failure(begun);
+        locked(&self.state).was_told = true;
+        false
     }
 
     /// How long to wait for a host.
@@ -238,15 +314,23 @@ impl Service {
         }
     }
 
-    /// How long a new connection may take.
-    fn times(&self, state: &State, manner: Manner) -> Times {
-        match (&self.address, state.away) {
-            (Address::Tls(_), _) if manner.has_other && state.application.is_none() => {
+    /// How long a new connection may take. During an outage, that is no longer than calls still wait.
+    fn times(&self, has_application: bool, manner: Manner) -> Times {
+        let times = match &self.address {
+            Address::Tls(_) if manner.has_other && !has_application => {
                 Times { connect: FIRST_LOOK, ..Times::ONE_OF_SEVERAL }
             }
-            (Address::Tls(_), _) => self.times_of_host(manner),
-            (_, Some(since)) => Times::of_socket(AWAY.saturating_sub(since.elapsed()).max(A_MOMENT)),
-            (_, None) => Times::of_socket(if self.was_there() { AWAY } else { alive::START }),
+            Address::Tls(_) => self.times_of_host(manner),
+            Address::Unix(_) => {
+                Times::of_socket(if self.breaker.has_answered() { MAX_WAIT } else { alive::START })
+            }
+        };
+        // If a socket was missing and now accepts, systemd may be starting its service.
+        let may_be_starting = self.address.host().is_none() && self.breaker.is_refused_locally();
+        match self.breaker.time_left() {
+            Some(left) if self.breaker.has_answered() => times.within(left.max(A_MOMENT)),
+            None if self.breaker.is_open() && !may_be_starting => times.within(RECOVERY_TIMEOUT),
+            _ => times,
         }
     }
 
@@ -265,14 +349,18 @@ impl Service {
         (messages, count): (&[u8], usize),
         take: impl FnMut(Result<&[u8]>) -> Result<()>,
     ) -> std::result::Result<Answered, Missed> {
-        let (number, mut line) = self.line(application, manner)?;
+        let (lease, mut line) = self.line(application, manner)?;
+        let number = lease.number;
         let is_socket = matches!(self.address, Address::Unix(_));
         if !is_socket {
             line.stream.allow(self.times_of_host(manner).answer);
         }
         if line.stream.write_all(messages).is_err() {
-            // The service closed the connection before it had the whole call.
+            // The service closed the connection before it had the whole call, or it hangs.
             self.lose(number);
+            if let Some(since) = line.stream.silent_since() {
+                self.report_failure(since);
+            }
             return Err(Missed::Ended);
         }
         let changed = line.answers(count, take).map_err(|error| {
@@ -280,18 +368,14 @@ impl Service {
             let lost =
                 Error::DeviceRemoved.because(format!("the service at {} ended: {error}", self.address));
             // An answer that makes no sense would come again.
-            if error.kind() == io::ErrorKind::Other { Missed::Refused(lost) } else { Missed::Cut(lost) }
+            if error.kind() == io::ErrorKind::Other {
+                return Missed::Refused(lost);
+            }
+            self.report_failure(line.stream.silent_since().unwrap_or_else(Instant::now));
+            Missed::Cut(lost)
         })?;
-        let mut state = locked(&self.state);
-        if state.number == number && state.application.is_some() {
-            if manner.keeps_login && is_socket {
-                line.keeps = Some(state.logins);
-                line.entry.leave_to_children();
-            }
-            if line.keeps.is_none_or(|login| login == state.logins) {
-                state.idle.push(line);
-            }
-        }
+        self.breaker.succeeded();
+        lease.give_back(line, manner.keeps_login && is_socket);
         Ok(Answered { application: number, changed })
     }
 
@@ -300,12 +384,14 @@ impl Service {
         let mut state = locked(&self.state);
         if state.number == number {
             state.end();
+            self.changed.notify_all();
         }
     }
 
     /// Ends the application. The connection that keeps the login says these last words, and nobody waits for an answer.
     pub fn forget(&self, last_words: &[u8]) {
         let lines = locked(&self.state).end();
+        self.changed.notify_all();
         for line in lines.iter().filter(|line| line.keeps.is_some() && line.is_open()) {
             let _ = send(line.stream.socket(), last_words, SendFlags::DONTWAIT | SendFlags::NOSIGNAL);
         }
@@ -313,71 +399,130 @@ impl Service {
 
     /// The login ended: this process closes the connections that kept it.
     pub fn forget_login(&self) {
-        let (kept, application) = {
-            let mut state = locked(&self.state);
-            state.logins += 1;
-            let idle = std::mem::take(&mut state.idle);
-            let (kept, others): (Vec<_>, _) = idle.into_iter().partition(|line| line.keeps.is_some());
-            state.idle = others;
-            (kept, state.application.filter(|_| state.idle.is_empty()))
-        };
-        // The application ends with its last connection, and its sessions must not.
-        if let Some(application) = application.filter(|_| !kept.is_empty())
-            && let Ok((same, line)) = self.connect(application, Times::of_socket(A_MOMENT))
-            && same == application
-        {
-            locked(&self.state).idle.push(line);
+        let mut state = locked(&self.state);
+        state.logins += 1;
+        let idle = std::mem::take(&mut state.idle);
+        let (mut kept, others): (Vec<_>, _) = idle.into_iter().partition(|line| line.keeps.is_some());
+        state.idle = others;
+        // The application ends with its last connection, and its sessions must not. So that one is replaced first.
+        let Some(application) = state.application.filter(|_| state.idle.is_empty()) else { return };
+        let Some(mut last) = kept.pop() else { return };
+        let lease = self.lease(&mut state);
+        drop(state);
+        last.keeps = None;
+        match self.connect(application, Target::Any(Need::Urgent), Times::of_socket(A_MOMENT)) {
+            Ok((same, line)) if same == application => lease.give_back(line, false),
+            Ok(_) => {}
+            // The service accepts no further connection.
+            Err(_) => lease.give_back(last, false),
         }
     }
 
-    /// A connection for one call.
-    fn line(&self, wanted: Option<u64>, manner: Manner) -> std::result::Result<(u64, Line), Missed> {
-        let failures = {
-            let mut state = locked(&self.state);
-            if let Some(line) = state.line(wanted, manner)? {
-                return Ok((state.number, line));
+    fn lease(&self, state: &mut State) -> Lease<'_> {
+        state.in_use += 1;
+        Lease { service: self, number: state.number }
+    }
+
+    /// A connection for one call, of the application with this number or of the present one.
+    fn line(&self, wanted: Option<u64>, manner: Manner) -> std::result::Result<(Lease<'_>, Line), Missed> {
+        let mut state = locked(&self.state);
+        let (failures, mut reserved) = (state.failures, state.waiting);
+        loop {
+            if wanted.is_some_and(|number| !state.is_current(number)) {
+                return Err(Missed::Ended);
             }
-            state.failures
-        };
-        let _others_wait = locked(&self.connecting);
-        let (known, times) = {
-            let mut state = locked(&self.state);
-            if let Some(line) = state.line(wanted, manner)? {
-                return Ok((state.number, line));
+            if let Some(line) = state.take_idle(manner, reserved) {
+                return Ok((self.lease(&mut state), line));
             }
-            if state.failures != failures {
+            if state.failures != failures && state.application.is_none() {
                 return Err(Missed::Absent(Error::TokenNotPresent));
             }
-            (state.application, self.times(&state, manner))
-        };
-        let connected = self.connect(known.unwrap_or([0; 24]), times);
-        let mut state = locked(&self.state);
-        match connected {
-            Ok((application, line)) => {
-                self.was_there.store(true, Ordering::Relaxed);
-                state.away = None;
-                if state.application != Some(application) {
-                    (state.application, state.number) = (Some(application), state.number + MOST_HOSTS as u64);
+            let is_full =
+                state.has_connection() && state.no_growth_until.is_some_and(|at| Instant::now() < at);
+            if state.is_connecting || is_full {
+                state.waiting += 1;
+                state = self.changed.wait_timeout(state, A_MOMENT).unwrap_or_else(PoisonError::into_inner).0;
+                state.waiting -= 1;
+            } else {
+                match self.add_line(state, manner)? {
+                    Some((lease, line)) if wanted.is_none_or(|number| number == lease.number) => {
+                        return Ok((lease, line));
+                    }
+                    Some((lease, line)) => lease.give_back(line, false),
+                    None => {}
                 }
-                if wanted.is_none_or(|one| one == state.number) {
-                    return Ok((state.number, line));
-                }
-                state.idle.push(line);
-                Err(Missed::Ended)
+                state = locked(&self.state);
             }
-            Err(error) => {
-                state.application = None;
-                state.failures += 1;
-                state.away.get_or_insert_with(Instant::now);
-                let why = format!("no service answers at {}: {}", self.address, alive::named(error));
-                Err(Missed::Absent(Error::TokenNotPresent.because(why)))
-            }
+            reserved = 0;
         }
+    }
+
+    /// Opens one more connection, without holding the lock. `None`: that failed, but the application has others.
+    fn add_line(
+        &self,
+        mut state: MutexGuard<'_, State>,
+        manner: Manner,
+    ) -> std::result::Result<Option<(Lease<'_>, Line)>, Missed> {
+        let (known, peer, is_additional) = (state.application, state.peer, state.has_connection());
+        state.is_connecting = true;
+        drop(state);
+        let (_connecting, begun) = (Connecting(self), Instant::now());
+        let need = if manner.has_other { Need::Optional } else { Need::Urgent };
+        let mut times = self.times(known.is_some(), manner);
+        if is_additional && peer.is_some() {
+            times.connect = times.connect.min(Times::ONE_OF_SEVERAL.connect);
+        }
+        let connected =
+            self.connect(known.unwrap_or([0; 24]), peer.map_or(Target::Any(need), Target::Pinned), times);
+        let mut state = locked(&self.state);
+        let (address, error) = match connected {
+            Ok((application, line)) => {
+                if state.application != Some(application) {
+                    state.end();
+                    (state.application, state.peer) = (Some(application), line.stream.peer());
+                    state.number += MOST_HOSTS as u64;
+                }
+                let lease = self.lease(&mut state);
+                drop(state);
+                self.breaker.succeeded();
+                return Ok(Some((lease, line)));
+            }
+            Err(error) => (&self.address, alive::named(error)),
+        };
+        // If the service has ended, the other connections will show it.
+        if state.has_connection() {
+            let pause = (begun.elapsed() * GROWTH_BACKOFF).clamp(MIN_GROWTH_PAUSE, MAX_GROWTH_PAUSE);
+            state.no_growth_until = Some(Instant::now() + pause);
+            drop(state);
+            log::warn!("no additional connection to {address}, so calls wait for a free one: {error}");
+            return Ok(None);
+        }
+        state.end();
+        state.failures += 1;
+        drop(state);
+        self.report_failure(begun);
+        Err(Missed::Absent(
+            Error::TokenNotPresent.because(format!("no service answers at {address}: {error}")),
+        ))
     }
 
     /// A new connection: to this application, or to a new one if the service does not know it.
-    fn connect(&self, application: Application, times: Times) -> io::Result<(Application, Line)> {
-        let stream = self.dialer.dial(&self.address, times)?;
+    fn connect(
+        &self,
+        application: Application,
+        target: Target,
+        times: Times,
+    ) -> io::Result<(Application, Line)> {
+        let stream = self.dialer.dial(&self.address, target, times)?;
+        let peer = self.address.host().zip(stream.peer());
+        let greeted = self.greet(application, stream);
+        if let (Err(_), Some((host, peer))) = (&greeted, peer) {
+            resolver::demote(host, peer);
+        }
+        greeted
+    }
+
+    fn greet(&self, application: Application, stream: Stream) -> io::Result<(Application, Line)> {
         let (entry, incoming) = (Entry::of(stream.socket())?, Incoming::new(self.room_for));
         let mut line = Line { entry, stream, incoming, keeps: None };
         line.stream.write_all(&[&[VERSION][..], &application].concat())?;

@@ -3,6 +3,7 @@
 //! nobody reads.
 
 use crate::lock::locked;
+use crate::{outage, resolver};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, RawFd};
 use std::sync::{Mutex, MutexGuard};
@@ -18,11 +19,15 @@ pub struct Descriptor {
 
 static OPEN: Mutex<Vec<Descriptor>> = Mutex::new(Vec::new());
 
-/// The list, locked during a fork, so that the child finds it complete and unlocked.
-pub struct ForkGuard(#[allow(dead_code)] MutexGuard<'static, Vec<Descriptor>>);
+/// The client's process-wide state, locked during a fork, so that the child finds it complete and unlocked.
+pub struct ForkGuard {
+    _open: MutexGuard<'static, Vec<Descriptor>>,
+    _names: MutexGuard<'static, Vec<resolver::Name>>,
+    _outages: MutexGuard<'static, Vec<outage::Record>>,
+}
 
 pub fn fork_guard() -> ForkGuard {
-    ForkGuard(locked(&OPEN))
+    ForkGuard { _open: locked(&OPEN), _names: resolver::lock(), _outages: outage::lock() }
 }
 
 /// In a forked child: the descriptors that it inherited and must close.

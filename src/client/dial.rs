@@ -3,18 +3,21 @@
 use crate::address::{Address, RemoteSlot};
 use crate::alive::{self, Watch};
 use crate::identity::Identity;
+use crate::polling;
+use crate::resolver::{self, Need};
 use crate::socket;
 use crate::stream::Stream;
 use crate::tls::{self, PublicKey};
 use std::io::{self, ErrorKind};
+use std::net::SocketAddr;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// How long a client waits for a service.
 #[derive(Clone, Copy, Debug)]
 pub struct Times {
     pub connect: Duration,
-    /// For the handshake and the greeting together.
+    /// For the connect, the handshake and the greeting together.
     pub greeting: Duration,
     /// For a sign of life.
     pub answer: Duration,
@@ -25,7 +28,7 @@ impl Times {
     pub const ONE_OF_SEVERAL: Times = Times {
         connect: Duration::from_millis(1500),
         greeting: Duration::from_secs(20),
-        answer: Duration::from_millis(1200),
+        answer: alive::FAILOVER_TIMEOUT,
     };
 
     /// For a host, while the others have failed. They may be back by now.
@@ -39,6 +42,21 @@ impl Times {
     pub const fn of_socket(patience: Duration) -> Times {
         Times { connect: patience, greeting: patience, answer: alive::ANSWER }
     }
+
+    /// The same timeouts, but a new connection takes no longer than `limit`.
+    #[cfg(unix)]
+    pub fn within(self, limit: Duration) -> Times {
+        Times { connect: self.connect.min(limit), greeting: self.greeting.min(limit), ..self }
+    }
+}
+
+/// Which of a host name's addresses a connection may go to. A Unix socket ignores it.
+#[derive(Clone, Copy, Debug)]
+pub enum Target {
+    Any(Need),
+    /// Only this one: another address may lead to another service, which does not know the application.
+    #[cfg_attr(windows, allow(dead_code))]
+    Pinned(SocketAddr),
 }
 
 pub struct Dialer {
@@ -65,33 +83,85 @@ impl Dialer {
 
     /// A connection over which no call was sent. Its time is limited until the caller has greeted the service, and calls
     /// [`greeted`]. The kind of the error is `Other` if a socket's account is not the configured one.
-    pub fn dial(&self, address: &Address, times: Times) -> io::Result<Stream> {
-        match address {
-            Address::Unix(path) => self.socket(path, times),
-            Address::Tls(host) => self.host(host, times),
+    pub fn dial(&self, address: &Address, target: Target, times: Times) -> io::Result<Stream> {
+        match (address, target) {
+            (Address::Unix(path), _) => self.socket(path, times),
+            (Address::Tls(host), Target::Any(need)) => self.host(host, need, times),
+            (Address::Tls(host), Target::Pinned(peer)) => self.any_of(host, &mut vec![peer], times),
         }
     }
 
-    fn host(&self, host: &str, times: Times) -> io::Result<Stream> {
-        let tls = match self.enrolls_at {
-            Some(host) => tls::client(&[host], None, self.slot.theirs)?,
+    /// Tries the cached addresses of a name. If they fail and no other host can serve, looks for new ones.
+    fn host(&self, host: &str, need: Need, times: Times) -> io::Result<Stream> {
+        let mut addresses = resolver::addresses(host, need)?;
+        // The address of a host that has moved is often silent. Do not spend the whole timeout on it before the lookup.
+        let first = match need == Need::Urgent && resolver::is_due(host, need) {
+            true => times.connect.min(Times::ONE_OF_SEVERAL.connect),
+            false => times.connect,
+        };
+        let error = match self.any_of(host, &mut addresses, Times { connect: first, ..times }) {
+            Err(error) if need == Need::Urgent => error,
+            done => return done,
+        };
+        if resolver::refresh(host, need) {
+            return self.any_of(host, &mut resolver::cached(host), times);
+        }
+        if first < times.connect && error.kind() == ErrorKind::TimedOut && !addresses.is_empty() {
+            let rest = Times { connect: times.connect - first, greeting: times.greeting - first, ..times };
+            return self.any_of(host, &mut addresses, rest);
+        }
+        Err(error)
+    }
+
+    /// A TLS connection to one of these addresses. Removes those that fail in the handshake, and returns the first such error.
+    fn any_of(&self, host: &str, addresses: &mut Vec<SocketAddr>, times: Times) -> io::Result<Stream> {
+        let (deadline, mut failure) = (Instant::now() + times.greeting, None);
+        loop {
+            let tls = self.tls()?;
+            let timeout = times.connect.min(deadline.saturating_duration_since(Instant::now()));
+            let (socket, peer) = match polling::connect(addresses, timeout) {
+                Ok(connected) => connected,
+                Err(error) => return Err(failure.unwrap_or(error)),
+            };
+            let mut stream = Stream::plain(socket);
+            stream.watch(Watch::of_host(host, peer, times.answer))?;
+            stream.limit_to(Some(deadline))?;
+            let Err(error) = stream.connect_tls(tls) else {
+                resolver::promote(host, peer);
+                return Ok(stream);
+            };
+            resolver::demote(host, peer);
+            // Health probes during the handshake may have found a better order.
+            *addresses = resolver::cached(host)
+                .into_iter()
+                .filter(|one| *one != peer && addresses.contains(one))
+                .collect();
+            let error = failure.take().unwrap_or(error);
+            if addresses.is_empty() || Instant::now() >= deadline {
+                addresses.clear();
+                return Err(error);
+            }
+            failure = Some(error);
+        }
+    }
+
+    fn tls(&self) -> io::Result<rustls::ClientConnection> {
+        match self.enrolls_at {
+            Some(host) => tls::client(&[host], None, self.slot.theirs),
             None => {
                 let identity = self.identity()?;
-                tls::client(&identity.hosts, Some(&identity), self.slot.theirs)?
+                tls::client(&identity.hosts, Some(&identity), self.slot.theirs)
             }
-        };
-        let (socket, reached) = alive::connect(host, times.connect)?;
-        let mut stream = Stream::plain(socket);
-        stream.watch(Watch::of_host(reached, times.answer))?;
-        stream.limit(Some(times.greeting))?;
-        stream.connect_tls(tls)?;
-        Ok(stream)
+        }
     }
 
     fn socket(&self, path: &Path, times: Times) -> io::Result<Stream> {
+        let deadline = Instant::now() + times.greeting;
         let stream = socket::open(path, times.connect)?;
         self.slot.account.iter().try_for_each(|wanted| socket::is_of(&stream, wanted))?;
-        Ok(Stream::plain(stream))
+        let mut stream = Stream::plain(stream);
+        stream.limit_to(Some(deadline))?;
+        Ok(stream)
     }
 }
 

@@ -1,22 +1,21 @@
 //! The services of one slot: which of them answer, and which has the least to do. A socket counts as a slot's only host.
 //!
 //! No thread watches them, because programs may forbid threads. A host that failed rests for a while. Then the next call that
-//! would go there asks it for a sign of life first.
+//! would go there asks it for a sign of life first. When all hosts have failed for long, `outage` decides which call probes them.
 
 use crate::RoomFor;
 use crate::address::{Address, RemoteSlot};
-use crate::alive;
+use crate::alive::{self, PROBE_TIMEOUT};
 use crate::connection::{Answered, Manner, Missed, Service, host_of};
 use crate::dial::Dialer;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::lock::locked;
+use crate::outage::{Admission, Breaker, HostSet};
+use crate::resolver::{self, Need};
 use std::hash::{BuildHasher, RandomState};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
-
-/// How long a host that rested has for its sign of life.
-const LOOK: Duration = Duration::from_millis(250);
 
 /// A host rests so many times as long as it kept a call waiting in vain, within these bounds.
 const REST: u32 = 60;
@@ -25,6 +24,7 @@ const LONGEST_REST: Duration = Duration::from_secs(60);
 
 pub struct Hosts {
     dialer: Arc<Dialer>,
+    breaker: Breaker,
     all: Vec<Host>,
     room_for: RoomFor,
     /// Random, and the same in forked children. With the number of the process it says which host this one prefers, so the
@@ -69,23 +69,25 @@ fn random() -> u64 {
 
 impl Hosts {
     pub fn new(slot: RemoteSlot, room_for: RoomFor) -> Hosts {
-        Hosts::of(Arc::new(Dialer::new(slot)), room_for, random() as u16 as usize, false)
+        resolver::prefetch(slot.service.iter().filter_map(Address::host));
+        let breaker = Breaker::of(&slot);
+        Hosts::of(Arc::new(Dialer::new(slot)), breaker, room_for, random() as u16 as usize)
     }
 
     /// The same hosts for a forked child, without connections.
     pub fn for_child(&self) -> Hosts {
-        Hosts::of(Arc::clone(&self.dialer), self.room_for, self.chance, self.was_there())
+        Hosts::of(Arc::clone(&self.dialer), self.breaker.clone(), self.room_for, self.chance)
     }
 
-    fn of(dialer: Arc<Dialer>, room_for: RoomFor, chance: usize, was_there: bool) -> Hosts {
+    fn of(dialer: Arc<Dialer>, breaker: Breaker, room_for: RoomFor, chance: usize) -> Hosts {
         let count = dialer.slot.service.len();
         let host = |place| Host {
-            service: Service::new(&dialer, place, room_for, was_there),
+            service: Service::new(&dialer, &breaker, place, room_for),
             busy: AtomicUsize::new(0),
             rest: Mutex::new(None),
         };
         let (all, first) = ((0..count).map(host).collect(), (chance + std::process::id() as usize) % count);
-        Hosts { dialer, all, room_for, chance, first }
+        Hosts { dialer, breaker, all, room_for, chance, first }
     }
 
     pub fn count(&self) -> usize {
@@ -101,30 +103,85 @@ impl Hosts {
         self.all.iter().map(|host| &host.service)
     }
 
-    /// Whether a service of this slot has answered this process or one of its ancestors.
+    /// Whether a service of this slot has answered this process or one of its ancestors, even before a C_Finalize.
     pub fn was_there(&self) -> bool {
-        self.services().any(Service::was_there)
+        self.breaker.has_answered()
     }
 
-    /// Whether C_GetSlotInfo and C_GetSlotList report the token. It stays present while its service restarts.
+    /// Whether C_GetSlotInfo and C_GetSlotList report the token: it is present for as long as calls wait for its service.
+    ///
+    /// NSS and Java never ask again about a token that cannot be removed, so they keep their keys through a longer outage. A
+    /// program that initializes during one must see the token as absent, or NSS disables the slot for good.
     pub fn is_present(&self) -> bool {
         // Programs ask often, and an unreachable host would delay them each time.
         self.dialer.slot.is_at_hosts() && self.is_expected() || self.is_there() || self.is_expected()
     }
 
-    /// Whether a service answered before, and not all were away for long.
+    /// Whether calls should wait for a service: one has answered before, and the circuit breaker is closed.
     pub fn is_expected(&self) -> bool {
-        self.was_there() && !self.services().all(Service::is_away_for_long)
+        self.was_there() && !self.breaker.is_open()
     }
 
     /// Tells if one of the services answers.
     pub fn is_there(&self) -> bool {
         (0..self.count()).any(|_| {
             let host = self.preferred();
-            let is_there = self.all[host].service.is_there(self.manner(host, Manner::default()));
+            let is_there = self.is_admitted(host)
+                && self.all[host].service.is_there(self.manner(host, Manner::default()));
             self.note(host, is_there);
             is_there
         })
+    }
+
+    /// Whether the circuit breaker lets a call go to this host.
+    fn is_admitted(&self, host: usize) -> bool {
+        !self.breaker.is_failing()
+            || self.all[host].service.present().is_some()
+            || self.reachable().is_none_or(|hosts| hosts & 1 << host != 0)
+    }
+
+    /// While the circuit breaker is open: the hosts that calls may connect to. Probes them if that is due.
+    fn reachable(&self) -> Option<HostSet> {
+        let timeout = match self.breaker.admit() {
+            Admission::All => return None,
+            Admission::Only(hosts) => return Some(hosts),
+            Admission::Probe(timeout) => timeout,
+        };
+        let begun = Instant::now();
+        let reachable = match &self.dialer.slot.service[..] {
+            // A socket that was missing may now start its service on demand, which takes longer than a probe.
+            [Address::Unix(path)] => {
+                HostSet::from(self.breaker.is_refused_locally() || !alive::socket_hangs(path, timeout))
+            }
+            _ => self.probe(HostSet::MAX, Need::Urgent, timeout),
+        };
+        self.breaker.probed(reachable, begun.elapsed(), self.services().all(Service::is_local));
+        (0..self.count()).for_each(|host| self.note(host, reachable & 1 << host != 0));
+        Some(reachable)
+    }
+
+    /// Probes the cached addresses of these hosts at once, and returns the hosts that answer. If none does, their names may have
+    /// new addresses, so those that are due are looked up.
+    fn probe(&self, hosts: HostSet, need: Need, timeout: Duration) -> HostSet {
+        let names = || {
+            let chosen = self.services().enumerate().filter(|(host, _)| hosts & 1 << host != 0);
+            chosen.filter_map(|(host, service)| Some((host, service.address().host()?)))
+        };
+        let probe_cached = || {
+            let addresses: Vec<_> = names().flat_map(|(_, name)| resolver::cached(name)).collect();
+            let (answered, mut reachable) = (alive::probe(&addresses, timeout), 0);
+            for (host, name) in names() {
+                if let Some(address) = resolver::cached(name).into_iter().find(|one| answered.contains(one)) {
+                    resolver::promote(name, address);
+                    reachable |= 1 << host;
+                }
+            }
+            reachable
+        };
+        match probe_cached() {
+            0 if names().any(|(_, name)| resolver::refresh(name, need)) => probe_cached(),
+            reachable => reachable,
+        }
     }
 
     /// Whether the application with this number is still there, as far as is known.
@@ -156,6 +213,9 @@ impl Hosts {
 
     /// The first of these hosts that does not rest. If all do, the one that failed longest ago.
     fn first_usable(&self, mut order: impl Iterator<Item = usize>) -> usize {
+        if let Some(reachable) = self.reachable() {
+            return order.find(|host| reachable & 1 << host != 0).unwrap_or(self.first);
+        }
         let failed = |host: &usize| locked(&self.all[*host].rest).map(|rest| rest.since);
         let usable = order.find(|host| self.count() == 1 || self.is_usable(*host));
         usable.or_else(|| self.in_order().min_by_key(failed)).unwrap_or_default()
@@ -169,12 +229,17 @@ impl Hosts {
             // Other threads do not ask meanwhile.
             Some(rest) => *rest = Rest { since: begun, time: LONGEST_REST },
         }
-        let Address::Tls(name) = self.all[host].service.address() else { return true };
-        let answers = alive::answers(name, LOOK);
+        let service = &self.all[host].service;
+        let answers =
+            service.address().host().is_none() || self.probe(1 << host, Need::Optional, PROBE_TIMEOUT) != 0;
         if answers {
-            self.note(host, true)
+            self.note(host, true);
         } else {
-            self.rest(host, begun.elapsed())
+            self.rest(host, begun.elapsed());
+            // Calls may never get to this host, and the breaker opens only when every host has failed.
+            if self.breaker.is_failing() {
+                self.breaker.failed(host, begun, service.is_local());
+            }
         }
         answers
     }
@@ -217,6 +282,10 @@ impl Hosts {
         take: impl FnMut(Result<&[u8]>) -> Result<()>,
     ) -> std::result::Result<Answered, Missed> {
         let (host, application) = match to {
+            To::Host(host) if !self.is_admitted(host) => {
+                let why = format!("no service answers at {}", self.dialer.slot.place());
+                return Err(Missed::Absent(Error::TokenNotPresent.because(why)));
+            }
             To::Host(host) => (host, None),
             To::Application(application) => (host_of(application), Some(application)),
         };

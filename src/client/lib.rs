@@ -36,7 +36,9 @@ pub mod lock;
 #[cfg(windows)]
 #[path = "windows/place.rs"]
 pub mod place;
+mod polling;
 pub mod protocol;
+pub mod resolver;
 #[cfg_attr(windows, path = "windows/socket.rs")]
 pub mod socket;
 pub mod stream;
@@ -66,6 +68,8 @@ mod login;
 mod numbers;
 #[cfg(unix)]
 mod objects;
+#[cfg(unix)]
+mod outage;
 #[cfg(unix)]
 mod routes;
 #[cfg(unix)]

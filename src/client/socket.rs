@@ -1,19 +1,32 @@
 //! A service's Unix socket.
 
 use nix::unistd::User;
+use rustix::io::Errno;
 use rustix::net::sockopt::{Timeout, set_socket_timeout, socket_peercred};
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with};
 use std::io::{Error, Result};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// A connection to a socket. To connect, to read and to write fail with `WouldBlock` when nothing moved for so long.
 pub fn open(path: &Path, patience: Duration) -> Result<UnixStream> {
     let socket = socket_with(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
+    let (address, deadline) = (SocketAddrUnix::new(path)?, Instant::now() + patience);
+    // It blocks while the listener's backlog is full. A signal must not restart the timeout.
+    loop {
+        let left = deadline.saturating_duration_since(Instant::now());
+        if left.is_zero() {
+            return Err(Errno::AGAIN.into());
+        }
+        set_socket_timeout(&socket, Timeout::Send, Some(left))?;
+        match connect(&socket, &address) {
+            Err(Errno::INTR) => {}
+            done => break done?,
+        }
+    }
     set_socket_timeout(&socket, Timeout::Send, Some(patience))?;
     set_socket_timeout(&socket, Timeout::Recv, Some(patience))?;
-    connect(&socket, &SocketAddrUnix::new(path)?)?;
     Ok(socket.into())
 }
 

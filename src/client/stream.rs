@@ -1,8 +1,10 @@
 //! A connection between a client and a service, at either end: a Unix socket, or TLS over TCP.
 
 use crate::alive::Watch;
+use crate::polling::is_ready;
 use crate::tls::failure;
 use crate::waiting::Patience;
+use rustix::event::PollFlags;
 use rustix::net::{SendFlags, send};
 use rustls::server::Acceptor;
 use rustls::{ClientConnection, Connection, ServerConfig};
@@ -18,7 +20,7 @@ const KEEPALIVE: Duration = Duration::from_secs(15);
 const UNACKNOWLEDGED: Duration = Duration::from_secs(20);
 
 /// SIGPIPE would end most programs.
-const QUIETLY: SendFlags = cfg_select! { unix => SendFlags::NOSIGNAL, _ => SendFlags::empty() };
+pub(crate) const QUIETLY: SendFlags = cfg_select! { unix => SendFlags::NOSIGNAL, _ => SendFlags::empty() };
 
 pub struct Stream {
     wire: Wire,
@@ -33,21 +35,53 @@ struct Wire {
     watch: Option<Watch>,
     /// From then on, nothing is read.
     deadline: Option<Instant>,
+    /// When the service was last heard from, if `watch` has given up on it.
+    #[cfg_attr(windows, allow(dead_code))]
+    silent_since: Option<Instant>,
 }
 
 impl Wire {
-    fn patiently(&mut self, mut step: impl FnMut(&mut Wire) -> Result<usize>) -> Result<usize> {
+    /// Runs one read or write, which needs the socket to be ready for `events`.
+    ///
+    /// Normally that is a single blocking system call, limited by the socket's timeout. A signal would restart this timeout, so
+    /// after a signal, and when there is a deadline, the wait goes by the clock.
+    fn patiently(
+        &mut self,
+        events: PollFlags,
+        mut step: impl FnMut(&mut Wire) -> Result<usize>,
+    ) -> Result<usize> {
+        let mut must_poll = self.deadline.is_some();
+        let mut since = self.watch.as_ref().map(|_| Instant::now());
         loop {
             if self.deadline.is_some_and(|deadline| Instant::now() > deadline) {
                 return Err(Error::new(ErrorKind::TimedOut, "it takes too long"));
             }
-            match (step(self), &self.watch) {
-                (Err(error), _) if error.kind() == ErrorKind::Interrupted => {}
-                (Err(error), Some(watch)) if is_silence(&error) => watch.ask()?,
+            let result = match must_poll && !is_ready(&self.socket, events, self.end_of_wait(since))? {
+                true => Err(ErrorKind::WouldBlock.into()),
+                false => step(self),
+            };
+            match (result, &self.watch) {
+                (Err(error), _) if error.kind() == ErrorKind::Interrupted => must_poll = true,
+                (Err(error), Some(watch)) if is_silence(&error) => {
+                    // This connection may work although the probe's new one does not.
+                    if let Err(error) = watch.ask(self.deadline)
+                        && !is_ready(&self.socket, events, Some(Instant::now()))?
+                    {
+                        self.silent_since = since;
+                        return Err(error);
+                    }
+                    since = Some(Instant::now());
+                }
                 (Err(error), None) if is_silence(&error) => return Err(crate::alive::named(error)),
                 (done, _) => return done,
             }
         }
+    }
+
+    /// When a wait that began at `since` ends, for a health probe or for good.
+    fn end_of_wait(&self, since: Option<Instant>) -> Option<Instant> {
+        let probe = since.zip(self.watch.as_ref()).map(|(since, watch)| since + watch.silence());
+        probe.into_iter().chain(self.deadline).min()
     }
 }
 
@@ -58,13 +92,13 @@ fn is_silence(error: &Error) -> bool {
 
 impl Read for Wire {
     fn read(&mut self, to: &mut [u8]) -> Result<usize> {
-        self.patiently(|wire| wire.patience.read(&wire.socket, to))
+        self.patiently(PollFlags::IN, |wire| wire.patience.read(&wire.socket, to))
     }
 }
 
 impl Write for Wire {
     fn write(&mut self, bytes: &[u8]) -> Result<usize> {
-        self.patiently(|wire| Ok(send(&*wire.socket, bytes, QUIETLY)?))
+        self.patiently(PollFlags::OUT, |wire| Ok(send(&*wire.socket, bytes, QUIETLY)?))
     }
 
     fn flush(&mut self) -> Result<()> {
@@ -76,7 +110,7 @@ impl Stream {
     /// A stream without TLS.
     pub fn plain(socket: impl Into<Socket>) -> Stream {
         let (socket, patience) = (Arc::new(socket.into()), Patience::default());
-        Stream { wire: Wire { socket, patience, watch: None, deadline: None }, tls: None }
+        Stream { wire: Wire { socket, patience, watch: None, deadline: None, silent_since: None }, tls: None }
     }
 
     /// Others may shut the socket down, or ask whether it is open.
@@ -91,6 +125,18 @@ impl Stream {
         Ok(())
     }
 
+    /// The address at the other end of a client's TCP connection.
+    #[cfg(unix)]
+    pub(crate) fn peer(&self) -> Option<std::net::SocketAddr> {
+        self.wire.watch.as_ref()?.peer()
+    }
+
+    /// When the service was last heard from, if a read or write failed because it hangs.
+    #[cfg(unix)]
+    pub(crate) fn silent_since(&self) -> Option<Instant> {
+        self.wire.silent_since
+    }
+
     /// Sets how long the service has for a sign of life.
     pub(crate) fn allow(&mut self, answer: Duration) {
         if let Some(watch) = &mut self.wire.watch {
@@ -100,7 +146,15 @@ impl Stream {
 
     /// All that is read and written until the next call of this may take so long together. `None`: as long as it needs.
     pub fn limit(&mut self, time: Option<Duration>) -> Result<()> {
-        self.wire.deadline = time.map(|time| Instant::now() + time);
+        self.limit_to(time.map(|time| Instant::now() + time))
+    }
+
+    /// As [`Stream::limit`], with a deadline.
+    pub(crate) fn limit_to(&mut self, deadline: Option<Instant>) -> Result<()> {
+        self.wire.deadline = deadline;
+        // To a socket, a timeout of zero means none.
+        let time =
+            deadline.map(|at| at.saturating_duration_since(Instant::now()).max(Duration::from_millis(1)));
         if self.wire.watch.is_none() { self.time_out_after(time) } else { Ok(()) }
     }
 

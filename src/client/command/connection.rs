@@ -5,9 +5,10 @@ use super::{FIRST, frame};
 use crate::RoomFor;
 use crate::address::{Address, RemoteSlot};
 use crate::alive;
-use crate::dial::{self, Dialer, Times};
+use crate::dial::{self, Dialer, Target, Times};
 use crate::error::{Error, Reasons, Result};
 use crate::incoming::Incoming;
+use crate::resolver::Need;
 use crate::stream::Stream;
 use std::cell::{Cell, RefCell};
 use std::io::{self, ErrorKind, Read, Write};
@@ -73,7 +74,8 @@ impl Connection {
             Address::Unix(_) => Times::of_socket(alive::START),
             Address::Tls(_) => Times::ONE_OF_SEVERAL,
         };
-        let mut stream = dialer.dial(address, times).map_err(Unreached::NoService)?;
+        let mut stream =
+            dialer.dial(address, Target::Any(Need::Urgent), times).map_err(Unreached::NoService)?;
         let mut first = [FIRST];
         stream.write_all(&first)?;
         stream.read_exact(&mut first)?;

@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use strongroom::config::Address;
 use strongroom_client::alive::{self, STATUS};
 use strongroom_client::protocol::LOG_OUT;
+use strongroom_client::stream::Stream;
 
 #[derive(clap::Args)]
 pub struct Status {
@@ -114,9 +115,10 @@ pub fn clients(socket: &Path) -> std::io::Result<Vec<Client>> {
 }
 
 fn asked(socket: &Path, question: &[u8]) -> std::io::Result<String> {
-    let mut stream = strongroom_client::socket::open(socket, alive::ANSWER)?;
+    let mut stream = Stream::plain(strongroom_client::socket::open(socket, alive::ANSWER)?);
+    stream.limit(Some(alive::ANSWER))?;
     stream.write_all(question)?;
-    stream.shutdown(Shutdown::Write)?;
+    stream.socket().shutdown(Shutdown::Write)?;
     let mut answer = Vec::new();
     stream.read_to_end(&mut answer)?;
     Ok(String::from_utf8_lossy(&answer).into_owned())

@@ -1,0 +1,98 @@
+//! Waits for sockets until a deadline, and connects to several addresses at once without a thread.
+//!
+//! A signal restarts a socket's own timeout (signal(7)), so a program with an interval timer would never reach it. The waits here
+//! go by the clock.
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::Errno;
+use socket2::{Domain, Socket, Type};
+use std::io::{Error, ErrorKind, Result};
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+/// The head start of each address over the next one: the "Connection Attempt Delay" of RFC 8305 §5.
+const ATTEMPT_DELAY: Duration = Duration::from_millis(200);
+
+/// Returns whether one of the sockets is ready. Checks at least once, even after the deadline.
+fn poll_until(sockets: &mut [PollFd<'_>], deadline: Option<Instant>) -> Result<bool> {
+    loop {
+        let left = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
+        match poll(sockets, left.and_then(|left| Timespec::try_from(left).ok()).as_ref()) {
+            Ok(1..) => return Ok(true),
+            Ok(0) | Err(Errno::INTR) if left == Some(Duration::ZERO) => return Ok(false),
+            Ok(0) | Err(Errno::INTR) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+}
+
+/// Waits until the socket is ready for `events`, or has an error. Returns false at the deadline.
+pub(crate) fn is_ready(socket: &Socket, events: PollFlags, deadline: Option<Instant>) -> Result<bool> {
+    poll_until(&mut [PollFd::new(socket, events)], deadline)
+}
+
+/// A non-blocking TCP socket that waits for an event.
+pub(crate) struct Attempt {
+    pub socket: Socket,
+    pub address: SocketAddr,
+    pub events: PollFlags,
+    pub deadline: Instant,
+}
+
+impl Attempt {
+    /// Starts to connect.
+    pub fn start(address: SocketAddr, timeout: Duration) -> Result<Attempt> {
+        let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
+        socket.set_nonblocking(true)?;
+        if let Err(error) = socket.connect(&address.into())
+            && error.kind() != ErrorKind::WouldBlock
+            && Errno::from_io_error(&error) != Some(Errno::INPROGRESS)
+        {
+            return Err(error);
+        }
+        Ok(Attempt { socket, address, events: PollFlags::OUT, deadline: Instant::now() + timeout })
+    }
+}
+
+/// Removes the next attempt that is ready, has failed or has timed out. `None` if there is no attempt, or at `until`.
+pub(crate) fn next_finished(attempts: &mut Vec<Attempt>, until: Option<Instant>) -> Option<Result<Attempt>> {
+    let (oldest, deadline) =
+        attempts.iter().map(|attempt| attempt.deadline).enumerate().min_by_key(|(_, deadline)| *deadline)?;
+    let mut sockets: Vec<_> = attempts.iter().map(|one| PollFd::new(&one.socket, one.events)).collect();
+    let polled = poll_until(&mut sockets, Some(until.map_or(deadline, |until| until.min(deadline))));
+    if let Some(ready) = sockets.iter().position(|socket| !socket.revents().is_empty()) {
+        let attempt = attempts.remove(ready);
+        return Some(attempt.socket.take_error().and_then(|error| error.map_or(Ok(attempt), Err)));
+    }
+    if polled.is_ok() && Instant::now() < deadline {
+        return None;
+    }
+    attempts.remove(oldest);
+    Some(polled.and(Err(Error::new(ErrorKind::TimedOut, "connection timed out"))))
+}
+
+/// Connects to the first of these addresses that accepts, with staggered attempts ("Happy Eyeballs", RFC 8305). Each attempt has
+/// the whole timeout. The error is that of the last attempt to fail.
+pub(crate) fn connect(addresses: &[SocketAddr], timeout: Duration) -> Result<(Socket, SocketAddr)> {
+    let (mut waiting, mut attempts) = (addresses.iter(), Vec::new());
+    let mut failure = Error::from(ErrorKind::NotFound);
+    while waiting.len() > 0 || !attempts.is_empty() {
+        match waiting.next().map(|address| Attempt::start(*address, timeout)) {
+            Some(Ok(attempt)) => attempts.push(attempt),
+            Some(Err(error)) => {
+                failure = error;
+                continue;
+            }
+            None => {}
+        }
+        match next_finished(&mut attempts, (waiting.len() > 0).then(|| Instant::now() + ATTEMPT_DELAY)) {
+            Some(Ok(Attempt { socket, address, .. })) => {
+                socket.set_nonblocking(false)?;
+                return Ok((socket, address));
+            }
+            Some(Err(error)) => failure = error,
+            None => {}
+        }
+    }
+    Err(failure)
+}
