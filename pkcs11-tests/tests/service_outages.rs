@@ -1,0 +1,423 @@
+//! The client's transport under what daemons meet: fresh workers, a missing resolver, names with several addresses, interval
+//! timers, connection limits and long outages. Names are resolved by `c/resolver.c`.
+
+use cryptoki_sys::*;
+use pkcs11_tests::forked::Child;
+use pkcs11_tests::network::{Host, address, answer, invite, soon, strongroom};
+use pkcs11_tests::role::{Role, play};
+use pkcs11_tests::service::{command, socket};
+use pkcs11_tests::{Module, call, cheap_config, steps};
+use std::io::Write;
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::os::fd::AsRawFd;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::ptr::null_mut;
+use std::time::{Duration, Instant};
+
+/// The same for all hosts, as the addresses of one name need it.
+const PORT: u16 = 19_466;
+
+/// The interval for checking a condition that takes seconds to come true.
+const SLOW_POLL: Duration = Duration::from_millis(250);
+
+/// A loopback address that no other test has.
+fn unique_ip() -> String {
+    let address = address();
+    let (ip, port) = address.split_once(':').expect("a port");
+    let count = port.parse::<u16>().expect("a number") - 20_000;
+    format!("127.{}.{}", 130 + count, ip.splitn(3, '.').nth(2).expect("four numbers"))
+}
+
+fn ip(host: &Host) -> &str {
+    host.address.split_once(':').expect("a port").0
+}
+
+/// A token, its hosts, and the names that its clients can resolve.
+struct Site {
+    hosts: Vec<Host>,
+    config: PathBuf,
+    environment: Vec<(String, String)>,
+    folder: tempfile::TempDir,
+}
+
+impl Site {
+    /// `settings` go into the table `[service]`.
+    fn new(hosts: usize, settings: &str) -> Site {
+        let (folder, config) = cheap_config();
+        std::fs::write(&config, format!("{}[service]\n{settings}", read(&config))).expect("a configuration");
+        answer(&config, &["cluster", "activate"]);
+        pkcs11_tests::make_user(&config, "user", pkcs11_tests::PIN);
+        let start = |_| {
+            let mut host =
+                Host { config: config.clone(), address: format!("{}:{PORT}", unique_ip()), service: None };
+            host.restart(&[]);
+            host
+        };
+        let resolver = steps::preloaded(folder.path(), "resolver");
+        let environment = [("LD_PRELOAD", &*resolver), ("TEST_NAMES", folder.path())]
+            .map(|(name, path)| (name.to_owned(), path.display().to_string()));
+        Site { hosts: (0..hosts).map(start).collect(), config, environment: environment.into(), folder }
+    }
+
+    /// Enrols a client that knows its hosts by these names or IP addresses. Returns its configuration.
+    fn client(&self, name: &str, hosts: &[&str]) -> PathBuf {
+        let client = self.folder.path().join(name).join("config.toml");
+        let first = &self.hosts[0].address;
+        answer(&client, &["enroll", &invite(&self.config, name, &[first], &[])]);
+        let hosts: Vec<_> = hosts.iter().map(|host| format!("\"tls:{host}:{PORT}\"")).collect();
+        let edit = |line: &str| match line.starts_with("service =") {
+            true => format!("service = [{}]\n", hosts.join(", ")),
+            false => format!("{line}\n"),
+        };
+        with_log(&client, &read(&client).lines().map(edit).collect::<String>())
+    }
+
+    /// The configuration of a client at the first host's Unix socket.
+    fn local_client(&self) -> PathBuf {
+        let socket = self.config.with_file_name(&self.hosts[0].address);
+        let slot = format!("[[slot]]\nservice = \"unix:{}\"\n", socket.display());
+        with_log(&self.folder.path().join("local.toml"), &slot)
+    }
+
+    /// A process that has called C_Initialize, and nothing else.
+    fn program(&self, client: &Path) -> Role {
+        Role::start_with(client, "role_program", &self.environment)
+    }
+
+    /// Without addresses, lookups of the name fail.
+    fn set_name(&self, name: &str, addresses: &[&str]) {
+        std::fs::write(self.folder.path().join(name), addresses.join("\n")).expect("a name");
+    }
+
+    fn lookups(&self) -> usize {
+        read(&self.folder.path().join("lookups")).lines().count()
+    }
+
+    /// The index of the only one of these hosts that has answered calls.
+    fn in_use(&self, among: impl IntoIterator<Item = usize>) -> usize {
+        let used: Vec<usize> = among.into_iter().filter(|host| self.hosts[*host].calls() > 0).collect();
+        assert_eq!(used.len(), 1, "{used:?}");
+        used[0]
+    }
+}
+
+fn read(file: &Path) -> String {
+    std::fs::read_to_string(file).unwrap_or_default()
+}
+
+fn with_log(client: &Path, text: &str) -> PathBuf {
+    std::fs::write(client, format!("log = {:?}\n{text}", client.with_extension("log")))
+        .expect("a configuration");
+    client.to_owned()
+}
+
+/// How often a client's log has these words.
+fn logged(client: &Path, words: &str) -> usize {
+    read(&client.with_extension("log")).matches(words).count()
+}
+
+/// A program's answer, and the seconds that it took.
+fn timed(program: &mut Role, words: &str) -> (CK_RV, u64) {
+    let begun = Instant::now();
+    (program.number(words), begun.elapsed().as_secs())
+}
+
+/// An address that drops connection requests, because its backlog is full.
+struct BlackHole {
+    ip: String,
+    _sockets: (TcpListener, TcpStream),
+}
+
+impl BlackHole {
+    fn new() -> BlackHole {
+        let ip = unique_ip();
+        let listener = TcpListener::bind((&*ip, PORT)).expect("a port");
+        // SAFETY: changes the backlog of our own socket.
+        assert_eq!(unsafe { libc::listen(listener.as_raw_fd(), 0) }, 0);
+        let queued = TcpStream::connect((&*ip, PORT)).expect("a connection");
+        BlackHole { ip, _sockets: (listener, queued) }
+    }
+}
+
+/// Interrupts the calling thread ten times a second, as an interval timer does.
+fn start_timer() {
+    extern "C" fn ignore(_: libc::c_int) {}
+    // SAFETY: the handler does nothing.
+    let thread = unsafe {
+        libc::signal(libc::SIGUSR1, ignore as *const () as libc::sighandler_t);
+        libc::pthread_self()
+    };
+    std::thread::spawn(move || {
+        loop {
+            std::thread::sleep(Duration::from_millis(100));
+            // SAFETY: that thread runs until the process is killed.
+            unsafe { libc::pthread_kill(thread, libc::SIGUSR1) };
+        }
+    });
+}
+
+/// A call that always goes to the service, and needs no session.
+fn token_info(module: &Module) -> CK_RV {
+    call!(module, C_GetTokenInfo, 0, &mut CK_TOKEN_INFO::default())
+}
+
+#[test]
+#[ignore = "a process of other tests"]
+fn role_program() {
+    let module = &Module::load();
+    let initialize = || assert_eq!(call!(module, C_Initialize, null_mut()), CKR_OK);
+    let ask = || token_info(module);
+    // The highest return value of so many calls.
+    let repeat =
+        |count: &str| (0..count.parse().expect("a number")).map(|_: u32| ask()).max().expect("a call");
+    initialize();
+    play(|word, rest| {
+        let code = match word {
+            "call" => repeat(rest),
+            "threads" => std::thread::scope(|scope| {
+                let threads = [(); 6].map(|()| scope.spawn(|| repeat(rest)));
+                threads.map(|thread| thread.join().expect("a thread")).into_iter().max().expect("a call")
+            }),
+            "present" => (0..rest.parse().expect("a number")).fold(0, |flags, _: u32| {
+                let mut info = CK_SLOT_INFO::default();
+                assert_eq!(call!(module, C_GetSlotInfo, 0, &mut info), CKR_OK);
+                flags | info.flags & CKF_TOKEN_PRESENT
+            }),
+            // A child that starts as libp11 does. Answers 0 if its call returns the given value.
+            "worker" => {
+                let work = || {
+                    initialize();
+                    ask().to_string() == rest
+                };
+                CK_RV::from(!Child::start(work).ends_well())
+            }
+            "reload" => {
+                assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
+                initialize();
+                repeat(rest)
+            }
+            "timer" => {
+                start_timer();
+                CKR_OK
+            }
+            _ => panic!("{word}"),
+        };
+        code.to_string()
+    });
+}
+
+#[test]
+fn fresh_workers_and_reloaded_masters_wait_for_a_restart() {
+    let mut site = Site::new(1, "");
+    for client in [site.client("web", &[ip(&site.hosts[0])]), site.local_client()] {
+        let mut program = site.program(&client);
+        assert_eq!(program.number("call 1"), CKR_OK);
+        for words in ["worker 0", "reload 1"] {
+            site.hosts[0].kill();
+            let before = logged(&client, "no service answers");
+            program.begin(words);
+            soon("it misses the service", || logged(&client, "no service answers") > before);
+            site.hosts[0].restart(&[]);
+            assert_eq!(program.answer(), "0", "{words} at {client:?}");
+        }
+    }
+}
+
+/// As in a chroot, or while DNS is down.
+#[test]
+fn failover_and_workers_need_no_resolver_after_c_initialize() {
+    let mut site = Site::new(2, "");
+    let names = ["a.test", "b.test"];
+    names.iter().zip(&site.hosts).for_each(|(name, host)| site.set_name(name, &[ip(host)]));
+    let mut program = site.program(&site.client("web", &names));
+    names.iter().for_each(|name| site.set_name(name, &[]));
+    assert_eq!((program.number("call 1"), program.number("worker 0")), (CKR_OK, 0));
+    assert_eq!(site.lookups(), 2);
+    let first = site.in_use(0..2);
+    site.hosts[first].kill();
+    assert_eq!((program.number("call 1"), program.number("worker 0")), (CKR_OK, 0));
+    site.hosts[first].restart(&[]);
+    soon("it returns to its host", || program.number("call 1") == CKR_OK && site.hosts[first].calls() > 0);
+}
+
+#[test]
+fn a_name_is_looked_up_again_when_its_address_fails() {
+    let mut site = Site::new(2, "");
+    site.set_name("hsm.test", &[ip(&site.hosts[0])]);
+    let mut program = site.program(&site.client("web", &["hsm.test"]));
+    assert_eq!(program.number("call 1"), CKR_OK);
+    site.set_name("hsm.test", &[ip(&site.hosts[1])]);
+    assert_eq!((program.number("threads 20"), site.lookups()), (CKR_OK, 1));
+    site.hosts[0].kill();
+    assert_eq!((program.number("call 1"), site.lookups()), (CKR_OK, 2));
+}
+
+#[test]
+fn one_host_of_several_is_found_at_its_new_address() {
+    let mut site = Site::new(3, "");
+    let names = ["a.test", "b.test"];
+    names.iter().zip(&site.hosts).for_each(|(name, host)| site.set_name(name, &[ip(host)]));
+    let mut program = site.program(&site.client("web", &names));
+    assert_eq!(program.number("call 1"), CKR_OK);
+    let preferred = site.in_use(0..2);
+    site.hosts[preferred].kill();
+    site.set_name(names[preferred], &[ip(&site.hosts[2])]);
+    soon("it follows the name", || {
+        std::thread::sleep(SLOW_POLL);
+        assert_eq!(program.number("call 1"), CKR_OK);
+        site.lookups() > 2 && site.hosts[2].calls() > 0
+    });
+    assert_eq!(site.lookups(), 3);
+}
+
+#[test]
+fn a_failed_lookup_is_not_repeated_for_each_call() {
+    let site = Site::new(1, "");
+    let mut program = site.program(&site.client("web", &["hsm.test"]));
+    let (code, seconds) = timed(&mut program, "call 50");
+    assert_eq!(code, CKR_TOKEN_NOT_PRESENT);
+    assert!(site.lookups() as u64 <= 3 + seconds, "{}", site.lookups());
+    site.set_name("hsm.test", &[ip(&site.hosts[0])]);
+    soon("the name is found", || program.number("call 1") == CKR_OK);
+}
+
+#[test]
+fn a_name_with_several_addresses_fails_over_between_them() {
+    let site = Site::new(3, "");
+    site.set_name("hsm.test", &site.hosts.iter().map(ip).collect::<Vec<_>>());
+    let mut program = site.program(&site.client("web", &["hsm.test"]));
+    assert_eq!((program.number("call 1"), site.in_use(0..3)), (CKR_OK, 0));
+    site.hosts[0].service().hang();
+    let (code, seconds) = timed(&mut program, "call 1");
+    assert!(code == CKR_OK && seconds < 10, "{code:#x} after {seconds} s");
+    assert_eq!(program.number("worker 0"), 0);
+    site.hosts[0].service().signal(libc::SIGCONT);
+    assert_eq!(program.number("threads 50"), CKR_OK);
+    assert!(site.hosts[site.in_use(1..3)].calls() > 300, "it stays at the new address");
+}
+
+/// One after the other, these addresses would take 12 seconds.
+#[test]
+fn silent_addresses_delay_a_command_only_briefly() {
+    let (site, silent) = (Site::new(1, ""), [(); 8].map(|()| BlackHole::new()));
+    let addresses: Vec<&str> = silent.iter().map(|hole| &*hole.ip).chain([ip(&site.hosts[0])]).collect();
+    site.set_name("hsm.test", &addresses);
+    let mut list = strongroom(&site.client("web", &["hsm.test"]), &["key", "list"]);
+    let begun = Instant::now();
+    let listed = list.envs(site.environment.clone()).output().expect("the command");
+    assert!(listed.status.success() && begun.elapsed().as_secs() < 10, "{listed:?}, {:?}", begun.elapsed());
+}
+
+#[test]
+fn an_interval_timer_does_not_prevent_a_failover() {
+    let site = Site::new(2, "");
+    let mut program = site.program(&site.client("web", &[ip(&site.hosts[0]), ip(&site.hosts[1])]));
+    assert_eq!((program.number("timer on"), program.number("call 1")), (CKR_OK, CKR_OK));
+    let first = site.in_use(0..2);
+    site.hosts[first].service().hang();
+    program.begin("call 1");
+    soon("the other host gets the call", || site.hosts[1 - first].calls() > 0);
+    assert_eq!(program.answer(), "0");
+}
+
+/// The name's second address has free connections, but its service does not know the application.
+#[test]
+fn calls_share_the_connections_that_a_full_service_allows() {
+    let site = Site::new(2, "connections = 2\n");
+    site.set_name("hsm.test", &[ip(&site.hosts[0]), ip(&site.hosts[1])]);
+    for (client, refusals) in [(site.client("web", &["hsm.test"]), 2), (site.local_client(), 1)] {
+        let mut program = site.program(&client);
+        let (mut calls, begun) = (0, Instant::now());
+        soon("connections are refused", || {
+            std::thread::sleep(SLOW_POLL);
+            assert_eq!(program.number("threads 20"), CKR_OK);
+            calls += 120;
+            assert_eq!(logged(&client, "no service answers"), 0);
+            logged(&client, "no additional connection") >= refusals
+        });
+        assert!(logged(&client, "no additional connection") as u64 <= 1 + begun.elapsed().as_secs() / 5);
+        assert_eq!(site.hosts[0].calls(), calls, "no connection was dropped");
+        program.kill();
+        soon("its connections end", || site.hosts[0].calls() == 0);
+    }
+}
+
+/// Calls wait half a minute, so this test takes as long. All of its cases share that wait.
+#[test]
+fn calls_fail_at_once_after_half_a_minute_and_recover() {
+    let (site, hole) = (Site::new(2, ""), BlackHole::new());
+    let (first, second) = (ip(&site.hosts[0]), ip(&site.hosts[1]));
+    let clients = [site.client("one", &[first]), site.client("two", &[first, second]), site.local_client()];
+    let unreachable = site.client("late", &["late.test"]);
+    site.set_name("late.test", &[&hole.ip]);
+    let mut programs = clients.each_ref().map(|client| site.program(client));
+    for program in &mut programs {
+        assert_eq!((program.number("timer on"), program.number("call 1")), (CKR_OK, CKR_OK));
+    }
+    site.hosts.iter().for_each(|host| host.service().hang());
+    let fails_at_once = |program: &mut Role| {
+        for (words, expected) in [("call 50", CKR_TOKEN_NOT_PRESENT), ("present 50", 0), ("worker 224", 0)] {
+            let (code, seconds) = timed(program, words);
+            assert!(code == expected && seconds < 4, "{words}: {code:#x} after {seconds} s");
+        }
+    };
+    let recovers = |program: &mut Role| soon("it recovers", || program.number("call 1") == CKR_OK);
+    std::thread::scope(|scope| {
+        // Without the timeouts under test, the programs would wait for ever.
+        let waits = programs.each_mut().map(|program| {
+            scope.spawn(|| {
+                let (code, seconds) = timed(program, "call 1");
+                assert!(
+                    [CKR_TOKEN_NOT_PRESENT, CKR_DEVICE_REMOVED].contains(&code)
+                        && (29..36).contains(&seconds),
+                    "{code:#x} after {seconds} s"
+                );
+                fails_at_once(program);
+            })
+        });
+        let begun = Instant::now();
+        let late = scope.spawn(|| {
+            let mut late = site.program(&unreachable);
+            assert_eq!(late.number("present 1"), 0);
+            fails_at_once(&mut late);
+            late
+        });
+        while !waits.iter().all(|wait| wait.is_finished()) && begun.elapsed().as_secs() < 50 {
+            std::thread::sleep(SLOW_POLL);
+        }
+        site.hosts.iter().for_each(|host| host.service().signal(libc::SIGCONT));
+        site.set_name("late.test", &[first]);
+        recovers(&mut late.join().expect("a late program"));
+    });
+    for program in &mut programs {
+        recovers(program);
+        assert_eq!(program.number("present 1"), CKF_TOKEN_PRESENT);
+    }
+}
+
+#[test]
+fn a_client_that_hangs_up_is_no_warning() {
+    /// Kills the service at the end.
+    struct Running(std::process::Child);
+    impl Drop for Running {
+        fn drop(&mut self) {
+            let _ = self.0.kill().and_then(|()| self.0.wait());
+        }
+    }
+    let (folder, config) = cheap_config();
+    let (log, socket) = (folder.path().join("log"), socket(&config));
+    let mut serve = std::process::Command::new(command());
+    serve.arg("--config").arg(&config).args(["serve", "--socket"]).arg(&socket);
+    let _service =
+        Running(serve.stderr(std::fs::File::create(&log).expect("a log")).spawn().expect("a service"));
+    soon("the service listens", || socket.exists() && UnixStream::connect(&socket).is_ok());
+    let greeting = [&[0x81][..], &[0; 24]].concat();
+    let mut deaf = UnixStream::connect(&socket).expect("a connection");
+    deaf.shutdown(Shutdown::Read).and_then(|()| deaf.write_all(&greeting)).expect("a greeting");
+    soon("the service closes the connection", || deaf.write(&[]).is_err());
+    let mut wrong = UnixStream::connect(&socket).expect("a connection");
+    wrong.write_all(&[&greeting[..], &[1, 0, 0, 0, 0xff]].concat()).expect("a malformed request");
+    soon("real trouble is logged", || read(&log).contains("makes no sense"));
+    assert!(!read(&log).contains("Broken pipe"), "{}", read(&log));
+}
