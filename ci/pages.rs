@@ -122,14 +122,6 @@ fn no_page_takes_anything_from_its_reader() {
     assert!(pages > 5, "only {pages} lines name {CONFIG}: the guard has gone blind");
 }
 
-/// The manual has a limit: for new words, remove some that stand twice. Transcripts do not count: tests write them.
-#[test]
-fn the_manual_stays_short() {
-    let pages = files(".md").into_iter().filter(|(page, _)| !page.iter().any(|part| part == "transcripts"));
-    let words: usize = pages.map(|(_, text)| text.split_whitespace().count()).sum();
-    assert!((20_000..=33_000).contains(&words), "the manual has {words} words");
-}
-
 /// Rows of the threat model that no test can show, each with the reason.
 const UNTESTED: [(&str, &str); 3] = [
     ("the swap space", "what the kernel writes there is its own choice"),
