@@ -4,11 +4,11 @@
 //! A host's changes reach the others in order, so its last one stands for all.
 
 use crate::address::MOST_HOSTS;
-use crate::comeback::PLACE;
 use crate::connection::{Missed, host_of};
 use crate::hosts::To;
 use crate::lock::locked;
 use crate::protocol::{CATCH_UP, Given, Request};
+use crate::recovery::PLACE;
 use crate::slot::Slot;
 use cryptoki_sys::CKR_PENDING;
 use std::time::Instant;

@@ -49,15 +49,13 @@ mod waiting;
 
 // What PKCS#11 programs need. Their calls carry the C structures of Linux.
 #[cfg(unix)]
-mod calls;
-#[cfg(unix)]
 mod changes;
-#[cfg(unix)]
-mod comeback;
 #[cfg(unix)]
 mod connection;
 #[cfg(unix)]
 pub mod descriptors;
+#[cfg(unix)]
+mod function;
 #[cfg(unix)]
 mod hosts;
 #[cfg(unix)]
@@ -71,7 +69,9 @@ mod objects;
 #[cfg(unix)]
 mod outage;
 #[cfg(unix)]
-mod routes;
+mod recovery;
+#[cfg(unix)]
+mod routing;
 #[cfg(unix)]
 mod saved;
 #[cfg(unix)]

@@ -1,11 +1,11 @@
 //! The login of a program, which comes back after its service ended, and goes along to other hosts.
 
-use crate::comeback::{PLACE, request};
 use crate::connection::{Missed, Service, host_of};
 use crate::error::{Error, Result};
 use crate::hosts::To;
 use crate::lock::locked;
 use crate::protocol::{self, CATCHING_UP, Given, KEEP_LOGIN, LOG_IN_AGAIN, Request};
+use crate::recovery::{PLACE, request};
 use crate::sessions::Twin;
 use crate::slot::{Call, Slot, State};
 use cryptoki_sys::*;

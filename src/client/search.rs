@@ -1,9 +1,9 @@
 //! Searches. All that one finds is fetched at once, so a search does not end with its service.
 
-use crate::comeback::{PLACE, request};
 use crate::error::{Error, Result};
 use crate::lock::locked;
 use crate::protocol::{self, Given};
+use crate::recovery::{PLACE, request};
 use crate::slot::{Call, Slot};
 use cryptoki_sys::*;
 

@@ -4,9 +4,9 @@
 //! call is answered here, and goes to the service together with the next one. So a signature takes one trip. If the key
 //! cannot be used any more, that next call says so.
 
-use crate::calls::{Function, Step, asks_length};
 use crate::connection::host_of;
 use crate::error::{Error, Result};
+use crate::function::{Function, Step, asks_length};
 use crate::journal::Journal;
 use cryptoki_sys::*;
 use std::collections::HashMap;

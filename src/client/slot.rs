@@ -5,11 +5,10 @@
 //! answer is made again, if it may be.
 
 use crate::address::MOST_HOSTS;
-use crate::calls::{Function, Step};
 use crate::changes::Changes;
-use crate::comeback::request;
 use crate::connection::{Manner, Missed};
 use crate::error::{Error, Result};
+use crate::function::{Function, Step};
 use crate::hosts::{Hosts, To};
 use crate::journal;
 use crate::lock::locked;
@@ -17,6 +16,7 @@ use crate::login::Login;
 use crate::numbers::Numbers;
 use crate::objects::SessionObject;
 use crate::protocol::{self, KEEP_LOGIN, Request, Writer};
+use crate::recovery::request;
 use crate::saved::SavedOperation;
 use crate::sessions::{Beginning, Sessions, Twin, doubt};
 use crate::tries::Tries;

@@ -4,10 +4,10 @@
 //! * Session objects are in the memory of one host, and all sessions must see them. So they are all at the same host, the
 //!   program's home. Calls that make objects, search, or name a session object go there.
 
-use crate::comeback::request;
 use crate::error::{Error, Result};
 use crate::hosts::To;
 use crate::lock::locked;
+use crate::recovery::request;
 use crate::slot::{Call, Slot};
 
 impl Call<'_> {
