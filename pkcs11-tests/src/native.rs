@@ -70,8 +70,8 @@ impl Call {
             let content = is_read.then(|| reader.bytes());
             (address, content.as_ref().map_or_else(|| reader.count(), Vec::len), content)
         });
-        // A number that the library gives the call has no place in its memory.
-        let memory = memory.filter(|(address, ..)| *address != u64::MAX - 15).collect();
+        // An idempotency key and the request for a trailer are no memory of the program.
+        let memory = memory.filter(|(address, ..)| *address < u64::MAX - 47).collect();
         Call { name, words, memory }
     }
 }

@@ -318,7 +318,7 @@ fn a_program_goes_on_at_the_next_host_when_one_dies_or_hangs() {
     site.hosts[first].kill();
     assert_eq!(call!(module, C_SignFinal, session, signature.as_mut_ptr(), &mut length), CKR_OK);
     assert_eq!(module.attribute(session, open, CKA_VALUE).as_deref(), Ok(&b"open"[..]));
-    assert_eq!(module.attribute(session, secret, CKA_LABEL), Err(CKR_OBJECT_HANDLE_INVALID));
+    assert_eq!(module.attribute(session, secret, CKA_VALUE), Err(CKR_ATTRIBUTE_SENSITIVE));
     let second = site.in_use();
     site.hosts[second].service().hang();
     assert_eq!(sign(&module, session, key), CKR_OK);

@@ -120,7 +120,7 @@ fn sessions_logins_and_handles_are_there_again() {
     program.restart();
     let value = |object| program.module.attribute(session, object, CKA_VALUE);
     assert_eq!(value(public).as_deref(), Ok(&b"to see"[..]), "a session object without a secret");
-    assert_eq!(value(secret), Err(CKR_OBJECT_HANDLE_INVALID));
+    assert_eq!(value(secret), Err(CKR_ATTRIBUTE_SENSITIVE), "a session key");
     program.restart();
     let new = program.module.create(session, &key(b"new", true)).expect("C_CreateObject");
     assert_ne!(new, program.key);
@@ -328,6 +328,10 @@ fn a_forked_child_has_its_parents_sessions_and_login() {
         program.mac(program.session) == mac
     });
     assert_eq!(call!(program.module, C_Finalize, null_mut()), CKR_OK);
+    // A service that ends in order tidies up, and must keep the child's login.
+    let service = program.service.take().expect("a service");
+    service.signal(libc::SIGTERM);
+    service.wait();
     program.restart();
     write.write_all(&[1]).expect("a sign");
     ends_well(child);

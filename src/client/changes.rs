@@ -5,10 +5,10 @@
 
 use crate::address::MOST_HOSTS;
 use crate::connection::{Missed, host_of};
+use crate::function::Function;
 use crate::hosts::To;
 use crate::lock::locked;
-use crate::protocol::{CATCH_UP, Given, Request};
-use crate::recovery::PLACE;
+use crate::recovery::request_with;
 use crate::slot::Slot;
 use cryptoki_sys::CKR_PENDING;
 use std::time::Instant;
@@ -19,25 +19,41 @@ pub struct Changes {
     count: u64,
     /// For each host: which of them it made last, and the marks of that one.
     last: [(u64, Vec<u8>); MOST_HOSTS],
-    /// For each host: how many of them it is known to have.
-    known: [u64; MOST_HOSTS],
+    /// For each host: an application, and how many of them it is known to have. The host's next application may be on another
+    /// machine, if its name has several addresses.
+    known: [(u64, u64); MOST_HOSTS],
+    /// So many of them are no longer waited for.
+    abandoned: u64,
 }
 
 impl Changes {
-    pub fn add(&mut self, host: usize, marks: Vec<u8>) {
-        self.known[host] += u64::from(self.has_all(host));
+    pub fn for_child(&self) -> Changes {
+        Changes { known: Default::default(), ..self.clone() }
+    }
+
+    /// Notes a change that this application made.
+    pub fn add(&mut self, application: u64, marks: Vec<u8>) {
+        let had_all = self.has_all(application);
         self.count += 1;
-        self.last[host] = (self.count, marks);
+        self.last[host_of(application)] = (self.count, marks);
+        if had_all {
+            self.known[host_of(application)] = (application, self.count);
+        }
     }
 
-    pub fn has_all(&self, host: usize) -> bool {
-        self.known[host] == self.count
+    fn known_to(&self, application: u64) -> u64 {
+        let (known, count) = self.known[host_of(application)];
+        if known == application { count.max(self.abandoned) } else { self.abandoned }
     }
 
-    /// The marks of what a host may not have yet.
-    fn unknown_to(&self, host: usize) -> Vec<u8> {
-        let is_news = |(other, (count, _)): &(usize, &(u64, _))| *other != host && *count > self.known[host];
-        self.last.iter().enumerate().filter(is_news).flat_map(|(_, (_, marks))| marks.clone()).collect()
+    pub fn has_all(&self, application: u64) -> bool {
+        self.known_to(application) == self.count
+    }
+
+    /// The marks of what an application may not have yet.
+    fn unknown_to(&self, application: u64) -> Vec<u8> {
+        let later = self.last.iter().filter(|(count, _)| *count > self.known_to(application));
+        later.flat_map(|(_, marks)| marks.clone()).collect()
     }
 }
 
@@ -48,12 +64,10 @@ impl Slot {
         let (host, begun) = (host_of(application), Instant::now());
         let (count, marks) = {
             let state = locked(&self.state);
-            (state.changes.count, state.changes.unknown_to(host))
+            (state.changes.count, state.changes.unknown_to(application))
         };
-        let memory = vec![Given { address: PLACE, length: marks.len(), content: Some(&marks) }];
-        let request = Request::new(CATCH_UP, vec![self.config.theirs], memory);
-        let is_behind =
-            !marks.is_empty() && self.ask(To::Application(application), &request)?.1 == CKR_PENDING;
+        let request = request_with(Function::CatchUp, vec![self.config.theirs], &marks);
+        let is_behind = !marks.is_empty() && self.ask(To::Application(application), &request)? == CKR_PENDING;
         if is_behind {
             log::warn!("{} does not get what this program changed at other hosts", self.config.service[host]);
         }
@@ -63,8 +77,10 @@ impl Slot {
         }
         let changes = &mut locked(&self.state).changes;
         // If no host that answers has the changes, none is better than another.
-        let hosts = if is_behind { 0..MOST_HOSTS } else { host..host + 1 };
-        changes.known[hosts].iter_mut().for_each(|known| *known = count.max(*known));
+        if is_behind {
+            changes.abandoned = count.max(changes.abandoned);
+        }
+        changes.known[host] = (application, count.max(changes.known_to(application)));
         Ok(())
     }
 }
@@ -74,13 +90,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_is_asked_for_the_last_change_of_each_other_one() {
+    fn an_application_is_asked_for_the_last_change_of_each_host_that_it_may_lack() {
+        let [first, second, third, successor] = [0, 1, 2, MOST_HOSTS].map(|host| (MOST_HOSTS + host) as u64);
         let mut changes = Changes::default();
-        changes.add(0, vec![1]);
-        changes.add(0, vec![2]);
-        assert!(changes.has_all(0) && !changes.has_all(1));
-        changes.add(1, vec![3]);
-        assert!(!changes.has_all(0) && !changes.has_all(1));
-        assert_eq!([0, 1, 2].map(|host| changes.unknown_to(host)), [vec![3], vec![2], vec![2, 3]]);
+        changes.add(first, vec![1]);
+        changes.add(first, vec![2]);
+        assert!(changes.has_all(first) && !changes.has_all(second) && !changes.has_all(successor));
+        changes.add(second, vec![3]);
+        assert!(!changes.has_all(first) && !changes.has_all(second));
+        assert_eq!(
+            [first, third, successor].map(|one| changes.unknown_to(one)),
+            [vec![3], vec![2, 3], vec![2, 3]]
+        );
     }
 }

@@ -334,6 +334,11 @@ impl Service {
         }
     }
 
+    /// The address at which the present application is, if it is on another host.
+    pub fn peer(&self) -> Option<SocketAddr> {
+        locked(&self.state).peer
+    }
+
     /// The number of the present application.
     pub fn present(&self) -> Option<u64> {
         let state = locked(&self.state);

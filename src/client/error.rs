@@ -66,8 +66,8 @@ macro_rules! codes {
 
 codes! {
     ActionProhibited = CKR_ACTION_PROHIBITED:
-        "The object or the user does not let this happen: CKA_DESTROYABLE, CKA_COPYABLE or CKA_MODIFIABLE is false, a rule of the token forbids it, or a service does not let this program log in as the user.",
-        "Look at these attributes. They only ever get stricter: make a new object with what you need.";
+        "The object or the user does not let this happen: CKA_DESTROYABLE, CKA_COPYABLE or CKA_MODIFIABLE is false, a rule of the token forbids it, or a service does not let this program log in as the user or call C_InitToken.",
+        "The log or a trace has the reason. These attributes only ever get stricter: make a new object with what you need. A service's token is initialised on its host, by `strongroom init`.";
     AeadDecryptFailed = CKR_AEAD_DECRYPT_FAILED:
         "The message does not open: another key, nonce, tag or additional data, or it was altered.",
         "Check key and parameters; then take the message for forged.";
@@ -353,10 +353,16 @@ thread_local! {
 pub type Reasons = Vec<(Error, String)>;
 
 /// Runs `work`, and returns its result with what [`Error::because`] logged meanwhile.
+/// An enclosing call gets them too.
 pub fn with_reasons<T>(work: impl FnOnce() -> T) -> (T, Reasons) {
-    REASONS.with(|reasons| **reasons.borrow_mut() = Some(Vec::new()));
+    let mut outer = REASONS.with_borrow_mut(|reasons| reasons.replace(Vec::new()));
     let result = work();
-    (result, REASONS.with(|reasons| reasons.borrow_mut().take()).unwrap_or_default())
+    let own = REASONS.with_borrow_mut(|reasons| reasons.take()).unwrap_or_default();
+    if let Some(outer) = &mut outer {
+        outer.extend_from_slice(&own);
+    }
+    REASONS.with_borrow_mut(|reasons| **reasons = outer);
+    (result, own)
 }
 
 /// Restores [`QUIET`] when dropped, even after a panic.
@@ -370,8 +376,13 @@ impl Drop for QuietBefore {
 
 /// Whether `work` succeeds. A failure is no error here, so neither the log nor the trace shows its cause.
 pub fn succeeds<T>(work: impl FnOnce() -> Result<T>) -> bool {
+    quietly(work).is_ok()
+}
+
+/// Runs `work` without logging the causes of its errors.
+pub fn quietly<T>(work: impl FnOnce() -> T) -> T {
     let _before = QuietBefore(QUIET.replace(true));
-    work().is_ok()
+    work()
 }
 
 /// Makes text from outside safe to show and to log. Escapes control characters, line breaks, invisible characters,

@@ -46,6 +46,8 @@ struct Rest {
     time: Duration,
 }
 
+pub type Machine = (usize, Option<std::net::SocketAddr>);
+
 /// Where calls go.
 #[derive(Clone, Copy)]
 pub enum To {
@@ -187,6 +189,11 @@ impl Hosts {
     /// Whether the application with this number is still there, as far as is known.
     pub fn has(&self, application: u64) -> bool {
         self.all[host_of(application)].service.present() == Some(application)
+    }
+
+    /// Which machine has the present application of a host. A name with several addresses stands for several machines.
+    pub fn machine(&self, host: usize) -> Machine {
+        (host, self.all[host].service.peer())
     }
 
     /// Whether a host failed, and has not answered since.

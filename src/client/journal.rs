@@ -1,100 +1,127 @@
-//! The calls of a session's running operations. If the service ends, they are made again at the next one, and the program goes
-//! on with its operation. Calls whose answer is known beforehand wait here, and go to the service together with the next one.
+//! The requests that built a session's active operations. Replaying them in a new session at any host rebuilds those
+//! operations after a restart, a failover or a fork. Deferred requests wait here until their operation's next call.
+//!
+//! Each entry belongs to one operation, and each operation is replayed on its own, when the program next uses it.
 
-use crate::protocol::Reader;
+use crate::function::OperationSet;
 
-/// So many bytes are kept. A longer operation cannot go on at another service.
-const MOST: usize = 64 << 10;
+/// How many bytes of requests are kept for one operation. A longer one cannot be replayed.
+const MAX_BYTES: usize = 64 << 10;
 
-/// The calls since the session had no operation.
 #[derive(Clone, Default)]
 pub struct Journal {
-    /// The messages, one behind the other.
-    messages: Vec<u8>,
-    /// What the service answered to each. `None`: it has not got the call yet.
-    answers: Vec<Option<u64>>,
-    /// How many calls the present service has got, and where their messages end.
-    sent: (usize, usize),
-    /// Calls are missing.
-    has_gaps: bool,
-    /// One of the calls names a session object, which only one host has.
-    pub needs_home: bool,
+    entries: Vec<Entry>,
+    /// The operations whose requests are no longer all here.
+    truncated: OperationSet,
 }
 
-/// A number for what an answer says, to compare it with another one. Calls with long answers are not kept.
-pub fn fingerprint(answer: &[u8]) -> u64 {
-    if answer.len() > 2 * MOST {
-        return 0;
-    }
-    let (words, rest) = answer.as_chunks::<8>();
+#[derive(Clone)]
+pub struct Entry {
+    pub operation: OperationSet,
+    pub message: Vec<u8>,
+    /// The [`fingerprint`] of the response that the program got. `None`: it got CKR_OK, and no output.
+    pub response: Option<u64>,
+    /// The session's present host has executed it.
+    pub is_sent: bool,
+    /// The bytes of this entry and of the earlier ones of its operation.
+    total: usize,
+}
+
+/// A checksum of a response, to compare it with the response to a replayed request. With another initialisation vector, for
+/// example, the replayed operation would be a different one.
+pub fn fingerprint(body: &[u8]) -> u64 {
+    let (words, rest) = body.as_chunks::<8>();
     let words = words.iter().map(|word| u64::from_le_bytes(*word));
     let all = words.chain(rest.iter().map(|byte| u64::from(*byte)));
-    all.fold(answer.len() as u64, |sum, word| {
-        (sum ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(31)
-    })
+    all.fold(body.len() as u64, |sum, word| (sum ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(31))
 }
 
 impl Journal {
-    /// Adds a call that the service answered so. `None`: it waits.
-    pub fn add(&mut self, message: &[u8], answer: Option<u64>) {
-        if self.messages.len() + message.len() > MOST {
-            self.lose();
+    pub fn truncated(&self) -> OperationSet {
+        self.truncated
+    }
+
+    pub fn has_deferred(&self) -> bool {
+        self.entries.iter().any(|entry| !entry.is_sent && entry.response.is_none())
+    }
+
+    /// Whether a further request of this length can be kept.
+    pub fn has_room(&self, operation: OperationSet, length: usize) -> bool {
+        operation & self.truncated == 0 && self.bytes(operation) + length <= MAX_BYTES
+    }
+
+    fn bytes(&self, operation: OperationSet) -> usize {
+        self.entries.iter().rfind(|entry| entry.operation == operation).map_or(0, |entry| entry.total)
+    }
+
+    /// Adds a request that the host has executed. `response`: its body, unless that was CKR_OK without output.
+    pub fn record(&mut self, operation: OperationSet, message: &[u8], response: Option<&[u8]>) {
+        if self.has_room(operation, message.len()) {
+            self.push(operation, message, response.map(fingerprint), true);
+        } else {
+            self.truncate(operation);
         }
-        if self.has_gaps {
-            return;
-        }
-        self.messages.extend_from_slice(message);
-        self.answers.push(answer);
-        if answer.is_some() {
-            self.sent = (self.answers.len(), self.messages.len());
-        }
     }
 
-    /// Whether a call with so many bytes of memory may wait.
-    pub fn has_room(&self, memory: usize) -> bool {
-        /// What a message has besides.
-        const REST: usize = 256;
-        !self.has_gaps && self.messages.len() + memory + REST <= MOST
+    /// Adds a request that the host has yet to get. The caller has checked [`Journal::has_room`].
+    pub fn defer(&mut self, operation: OperationSet, message: &[u8]) {
+        self.push(operation, message, None, false);
     }
 
-    /// From now on, the operations cannot go on at another service. All calls were sent.
-    pub fn lose(&mut self) {
-        *self = Journal { has_gaps: true, ..Journal::default() };
+    fn push(&mut self, operation: OperationSet, message: &[u8], response: Option<u64>, is_sent: bool) {
+        let total = self.bytes(operation) + message.len();
+        self.entries.push(Entry { operation, message: message.to_vec(), response, is_sent, total });
     }
 
-    /// The present service ended. Returns whether the operations can go on at the next one.
-    pub fn begin_again(&mut self) -> bool {
-        self.sent = (0, 0);
-        !self.has_gaps
+    /// From now on, these operations cannot be replayed. Their Init stays for [`Journal::rewind`].
+    pub fn truncate(&mut self, operations: OperationSet) {
+        self.keep_init(operations);
+        self.truncated |= operations;
     }
 
-    /// The service has got all calls in another way.
-    pub fn is_all_sent(&mut self) {
-        self.sent = (self.answers.len(), self.messages.len());
+    /// Between two messages, their operation needs only its Init.
+    pub fn rewind(&mut self, operation: OperationSet) {
+        self.truncated &= !self.keep_init(operation);
     }
 
-    /// The messages that the service has not got, and how many these are.
-    pub fn unsent(&self) -> (&[u8], usize) {
-        (&self.messages[self.sent.1..], self.answers.len() - self.sent.0)
+    /// Returns the operations that have an Init.
+    fn keep_init(&mut self, operations: OperationSet) -> OperationSet {
+        let mut found = 0;
+        self.entries.retain(|entry| {
+            let is_later = entry.operation & found != 0;
+            found |= entry.operation & operations;
+            !is_later
+        });
+        found
     }
 
-    /// Whether the first of them had an answer before, so that it may have results. Calls that waited have none.
-    pub fn is_repeated(&self) -> bool {
-        self.answers.get(self.sent.0).is_some_and(Option::is_some)
+    /// Forgets operations that have ended.
+    pub fn remove(&mut self, operations: OperationSet) {
+        self.entries.retain(|entry| entry.operation & operations == 0);
+        self.truncated &= !operations;
     }
 
-    /// Takes the fingerprint of what the service answered to the first of them. Returns whether it is the one that the program had before: with another
-    /// initialisation vector, for instance, the operation would be another one.
-    pub fn take(&mut self, answer: u64) -> bool {
-        let Some(before) = self.answers.get_mut(self.sent.0) else { return false };
-        let is_same = *before.get_or_insert(answer) == answer;
-        let length = Reader(&self.messages[self.sent.1..]).count().unwrap_or_default();
-        self.sent = (self.sent.0 + 1, self.sent.1 + 4 + length);
-        is_same
+    /// The entries of these operations, oldest first.
+    pub fn entries(&mut self, operations: OperationSet) -> impl Iterator<Item = &mut Entry> {
+        self.entries.iter_mut().filter(move |entry| entry.operation & operations != 0)
     }
+}
 
-    /// Whether the service has got any of the calls.
-    pub fn is_known(&self) -> bool {
-        self.sent.0 > 0 || self.has_gaps
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use cryptoki_sys::{CKF_MESSAGE_SIGN, CKF_SIGN};
+
+    #[test]
+    fn a_long_message_affects_neither_other_operations_nor_later_messages() {
+        let mut journal = Journal::default();
+        journal.record(CKF_SIGN, b"init", None);
+        journal.record(CKF_MESSAGE_SIGN, b"init", None);
+        journal.record(CKF_MESSAGE_SIGN, b"begin", None);
+        journal.record(CKF_MESSAGE_SIGN, &[0; MAX_BYTES], None);
+        assert_eq!(journal.truncated(), CKF_MESSAGE_SIGN);
+        assert!(journal.has_room(CKF_SIGN, MAX_BYTES - 4) && !journal.has_room(CKF_SIGN, MAX_BYTES - 3));
+        journal.rewind(CKF_MESSAGE_SIGN);
+        assert_eq!((journal.truncated(), journal.entries(CKF_MESSAGE_SIGN).count()), (0, 1));
     }
 }

@@ -5,17 +5,16 @@
 //!
 //! | file | what it is for |
 //! |---|---|
-//! | `address`, `dial`, `socket`, `stream` | where a service is, and a connection to it |
+//! | `address`, `resolver`, `dial`, `socket`, `stream` | where a service is, and a connection to it |
 //! | `tls`, `identity`, `enrolment` | how a client and the hosts of a token know each other |
-//! | `alive`, `waiting` | whether a service hangs, and how to wait for it |
+//! | `alive`, `waiting`, `polling`, `outage` | health probes, timeouts, and the circuit breaker for long outages |
 //! | `incoming` | the bytes that come in, by any protocol |
-//! | `protocol` | the messages of PKCS#11 programs: C calls and their results |
+//! | `protocol`, `response`, `function` | requests and responses of PKCS#11 programs, and the table of their retry rules |
 //! | `connection`, `hosts` | the connections of one program to one service, and to all of a slot |
-//! | `sessions` | the program's sessions there, and what need not be asked again |
-//! | `slot` | the calls of one slot: `sessions` over `hosts` |
-//! | `routes`, `changes` | which host gets a call, and what it must have first |
-//! | `comeback`, `login`, `objects`, `saved`, `search` | what a program has back after its service ended |
-//! | `calls`, `journal`, `numbers`, `tries` | which calls may be made again, and how |
+//! | `slot`, `attempt`, `tries`, `numbers` | the calls of one slot: retries, one round trip, backoff, idempotency keys |
+//! | `routing`, `changes` | which host gets a call, and which writes it must have seen first |
+//! | `sessions`, `login`, `objects`, `operations`, `journal`, `saved`, `search` | the state that the client owns |
+//! | `recovery`, `replay` | rebuild that state at a host after a restart, a failover or a fork |
 //! | `command` | the protocol of the command `strongroom`, with its connection |
 //! | `windows/` | what is different there |
 //! | `error`, `lock`, `descriptors`, `text` | error codes, the order of locks, open sockets, text files. They are here because both ends need them |
@@ -49,13 +48,15 @@ mod waiting;
 
 // What PKCS#11 programs need. Their calls carry the C structures of Linux.
 #[cfg(unix)]
+mod attempt;
+#[cfg(unix)]
 mod changes;
 #[cfg(unix)]
 mod connection;
 #[cfg(unix)]
 pub mod descriptors;
 #[cfg(unix)]
-mod function;
+pub mod function;
 #[cfg(unix)]
 mod hosts;
 #[cfg(unix)]
@@ -67,9 +68,15 @@ mod numbers;
 #[cfg(unix)]
 mod objects;
 #[cfg(unix)]
+mod operations;
+#[cfg(unix)]
 mod outage;
 #[cfg(unix)]
 mod recovery;
+#[cfg(unix)]
+mod replay;
+#[cfg(unix)]
+pub mod response;
 #[cfg(unix)]
 mod routing;
 #[cfg(unix)]
@@ -77,7 +84,7 @@ mod saved;
 #[cfg(unix)]
 mod search;
 #[cfg(unix)]
-pub mod sessions;
+mod sessions;
 #[cfg(unix)]
 pub mod slot;
 #[cfg(unix)]
@@ -86,7 +93,7 @@ mod tries;
 pub use address::{Address, MOST_HOSTS, RemoteSlot};
 use error::Result;
 #[cfg(unix)]
-pub use objects::is_of_session;
+pub use {objects::is_session_object, operations::InitArguments};
 
 /// Asks the program's heap whether there is memory for so many bytes. `HostMemory` if not.
 ///

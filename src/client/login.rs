@@ -1,154 +1,198 @@
-//! The login of a program, which comes back after its service ended, and goes along to other hosts.
+//! The program's login. The client keeps a secret that restores it at any host, without the PIN.
 
 use crate::connection::{Missed, Service, host_of};
 use crate::error::{Error, Result};
+use crate::function::Function;
 use crate::hosts::To;
 use crate::lock::locked;
-use crate::protocol::{self, CATCHING_UP, Given, KEEP_LOGIN, LOG_IN_AGAIN, Request};
-use crate::recovery::{PLACE, request};
-use crate::sessions::Twin;
-use crate::slot::{Call, Slot, State};
+use crate::objects::Reported;
+use crate::protocol::{CATCHING_UP, Request};
+use crate::recovery::{Attempt, SCRATCH, request, request_with};
+use crate::response::Response;
+use crate::slot::{Call, Deliver, Slot, State};
 use cryptoki_sys::*;
-use std::result::Result as Outcome;
 
 /// Who is logged in, for all sessions.
 #[derive(Clone)]
-pub struct Login {
+pub(crate) struct Login {
     /// CKU_SO or CKU_USER.
-    pub user_type: CK_USER_TYPE,
-    /// What brings the login back. `None`: the service keeps no logins.
+    user_type: CK_USER_TYPE,
+    /// What restores the login. `None`: the service keeps no logins.
     secret: Option<Vec<u8>>,
-    /// Counts the program's logins from 1. A new password counts as one.
+    /// Counts the program's logins from 1. A new PIN counts as one.
     number: u64,
-    /// The number that it had before any new password.
-    began_as: u64,
+    /// The number that it had before any new PIN.
+    first_number: u64,
 }
 
 impl State {
-    /// The login ended. `is_lost`: not by the program, which must hear of it.
+    pub(crate) fn user_type(&self) -> Option<CK_USER_TYPE> {
+        self.login.as_ref().map(|login| login.user_type)
+    }
+
+    /// Whether an application has the program's present login, or has none as the program.
+    pub(crate) fn has_login(&mut self, application: u64) -> bool {
+        let own = self.login.as_ref().map(|login| login.number);
+        self.application(application).and_then(|application| application.login) == own
+    }
+
+    /// Ends the login, and the private session objects with it. `is_lost`: the program did not ask for this. Its private
+    /// operations then stay, so that their next call can report it.
     fn end_login(&mut self, is_lost: bool) {
         (self.login, self.has_lost_login) = (None, is_lost);
-        self.objects.retain(|object| !object.is_of_login);
+        self.generation += 1;
+        self.objects.remove_private();
+        if !is_lost {
+            self.end_private_operations();
+        }
     }
 
-    /// The number of the login that an application has.
-    fn login_in(&self, application: u64) -> Option<u64> {
-        self.logins_at[host_of(application)].filter(|(its, _)| *its == application).map(|(_, number)| number)
+    fn end_private_operations(&mut self) {
+        self.sessions.values_mut().for_each(|session| session.end_operations(session.operations.private()));
     }
 
-    /// Whether an application has the program's present login, or none as the program.
-    pub(crate) fn has_login(&self, application: u64) -> bool {
-        self.login_in(application) == self.login.as_ref().map(|login| login.number)
+    /// Notes that an application's login was replaced. It has dropped what was private under the earlier one.
+    fn set_login_at(&mut self, id: u64, number: Option<u64>) {
+        let Some(application) = self.application(id) else { return };
+        let had_login = std::mem::replace(&mut application.login, number).is_some();
+        self.objects.login_changed_at(id, had_login);
+        for session in self.sessions.values_mut().filter(|session| had_login && session.host == host_of(id)) {
+            let left = session.operations.make_pending(session.operations.private());
+            session.cancel_at_host(left);
+        }
     }
 }
 
 impl Slot {
-    /// C_Login and C_LoginUser. The service keeps the login for this program.
-    pub fn log_in(&self, call: &mut Call<'_>, take: &dyn Fn(&[u8]) -> Result<CK_RV>) -> Result<CK_RV> {
-        let user_type = call.request.words.get(1).copied().unwrap_or_default();
-        if user_type == CKU_CONTEXT_SPECIFIC {
-            call.function.is_of_operation = true;
-            let code = self.call(call, take)?;
+    /// C_Login and C_LoginUser.
+    pub(crate) fn log_in(&self, call: &mut Call<'_>, deliver: Deliver<'_>) -> Result<CK_RV> {
+        if call.function.is_context_login(&call.request.words) {
+            let code = self.call(call, deliver)?;
             if code == CKR_PIN_LOCKED {
                 // That logs the user out, at the other hosts too.
+                locked(&self.state).end_private_operations();
                 self.log_out_everywhere(true);
             }
             return Ok(code);
         }
-        // Whoever is logged in needs no PIN for this answer, so it can be asked for again.
-        self.look_for_login(call.session, None)?;
-        let lengths =
-            call.request.words.iter().skip(3).step_by(2).fold(0, |sum: u64, one| sum.saturating_add(*one));
-        // Arguments that make no sense have their own answer.
-        let is_sound = lengths == call.request.content() as u64;
-        if let Some(present) = &locked(&self.state).login
-            && is_sound
-        {
-            let is_same = present.user_type == user_type;
-            return Err(if is_same { Error::UserAlreadyLoggedIn } else { Error::UserAnotherAlreadyLoggedIn });
+        let _one_at_a_time = locked(&self.login_change);
+        let user_type = call.request.words.get(1).copied().unwrap_or_default();
+        if call.argument_error.is_none() && matches!(user_type, CKU_SO | CKU_USER) {
+            self.check_may_log_in(call.session, user_type)?;
+        }
+        self.call_and_keep_login(call, deliver, user_type, None)
+    }
+
+    /// Makes the checks that depend on the client's sessions. They need no PIN, so they can be retried.
+    fn check_may_log_in(&self, session: Option<u64>, user_type: CK_USER_TYPE) -> Result<()> {
+        self.verify_login(session, None)?;
+        let mut state = locked(&self.state);
+        match state.user_type() {
+            Some(present) if present == user_type => return Err(Error::UserAlreadyLoggedIn),
+            Some(_) => return Err(Error::UserAnotherAlreadyLoggedIn),
+            None if state.has_lost_login => state.end_private_operations(),
+            None => {}
         }
         if user_type == CKU_SO {
-            let (all, can_write) = self.session_counts();
-            if all > can_write {
+            if state.sessions.values().any(|session| session.flags & CKF_RW_SESSION == 0) {
                 return Err(Error::SessionReadOnlyExists);
             }
-            let spare = std::mem::take(&mut locked(&self.state).spare);
-            spare.into_iter().for_each(|(_, twin)| self.close(twin));
+            let spare = std::mem::take(&mut state.spare);
+            drop(state);
+            spare.into_iter().for_each(|(_, remote)| self.close_remote(remote));
         }
-        let code = self.call_and_keep(call, take)?;
-        if code == CKR_OK {
-            self.keep(call, user_type, None);
-        }
-        Ok(code)
+        Ok(())
     }
 
-    /// C_SetPIN and C_InitPIN: a new password may bring new keys, which the login that is kept must have, too.
-    pub fn change_pin(&self, call: &mut Call<'_>, take: &dyn Fn(&[u8]) -> Result<CK_RV>) -> Result<CK_RV> {
-        let login = locked(&self.state).login.clone();
-        let Some(login) = login else { return self.call(call, take) };
-        let code = self.call_and_keep(call, take)?;
-        if code == CKR_OK {
-            self.keep(call, login.user_type, Some(login.began_as));
+    /// C_SetPIN and C_InitPIN. A new PIN may bring new keys, which the secret of the login must restore too.
+    pub(crate) fn change_pin(&self, call: &mut Call<'_>, deliver: Deliver<'_>) -> Result<CK_RV> {
+        let _one_at_a_time = locked(&self.login_change);
+        let login = locked(&self.state).login.as_ref().map(|login| (login.user_type, login.first_number));
+        match login {
+            Some((user_type, first)) => self.call_and_keep_login(call, deliver, user_type, Some(first)),
+            None => self.call(call, deliver),
         }
-        Ok(code)
     }
 
-    fn call_and_keep(&self, call: &mut Call<'_>, take: &dyn Fn(&[u8]) -> Result<CK_RV>) -> Result<CK_RV> {
-        call.also = vec![request(KEEP_LOGIN, vec![0], 0)];
-        self.call(call, take)
-    }
-
-    /// Remembers who is logged in, with the service's secret. `began_as`: the login that goes on, if it is no new one.
-    fn keep(&self, call: &Call<'_>, user_type: CK_USER_TYPE, began_as: Option<u64>) {
-        let kept = call.answers.first().and_then(|answer| protocol::answered(answer).ok());
-        let secret =
-            kept.filter(|(code, _)| *code == CKR_OK).and_then(|(_, pieces)| Some(pieces.first()?.1.to_vec()));
+    /// Makes a call, and asks for the secret of the resulting login in the same round trip. `first_number`: that of the login
+    /// that continues, if it is no new one.
+    fn call_and_keep_login(
+        &self,
+        call: &mut Call<'_>,
+        deliver: Deliver<'_>,
+        user_type: CK_USER_TYPE,
+        first_number: Option<u64>,
+    ) -> Result<CK_RV> {
+        call.follow_up = Some(Request { wants_trailer: true, ..request(Function::KeepLogin, vec![0], 0) });
+        let code = self.call(call, deliver)?;
+        if code != CKR_OK {
+            return Ok(code);
+        }
+        let kept = Response::parse(&call.follow_up_response).ok().filter(|response| response.code == CKR_OK);
+        let secret = kept.as_ref().and_then(|response| response.output_at(0)).map(<[u8]>::to_vec);
         let mut state = locked(&self.state);
         state.logins += 1;
         let number = state.logins;
-        let login = Login { user_type, secret, number, began_as: began_as.unwrap_or(number) };
-        (state.login, state.has_lost_login) = (Some(login), false);
-        state.logins_at[host_of(call.application)] = Some((call.application, number));
+        if let Some(application) = state.application(call.application) {
+            application.login = Some(number);
+        }
+        // Another thread may have closed all sessions meanwhile.
+        if state.sessions.is_empty() {
+            return Err(Error::SessionHandleInvalid);
+        }
+        state.objects.login_changed_at(call.application, false);
+        state.login = Some(Login { user_type, secret, number, first_number: first_number.unwrap_or(number) });
+        state.has_lost_login = false;
+        let sealed_again =
+            kept.iter().flat_map(|response| &response.trailer).flat_map(|trailer| &trailer.objects);
+        state.store_objects(call, sealed_again.map(Reported::of).collect(), true);
+        Ok(CKR_OK)
     }
 
-    /// Gives the application of a twin the program's present login, if the service agrees, and ends any other there. The caller
-    /// holds `coming_back`.
-    pub(crate) fn bring_login(&self, twin: Twin) -> Outcome<(), Missed> {
-        let (to, host) = (To::Application(twin.application), host_of(twin.application));
-        let (there, login) = {
-            let state = locked(&self.state);
-            if state.has_login(twin.application) {
+    /// Gives an application the program's present login, if the service agrees, and ends any other there. The caller holds
+    /// `recovery`.
+    pub(crate) fn update_login(&self, id: u64) -> Attempt<()> {
+        let (application, login) = {
+            let mut state = locked(&self.state);
+            if state.has_login(id) {
                 return Ok(());
             }
-            (state.login_in(twin.application), state.login.clone())
+            (*state.application(id).ok_or(Missed::Ended)?, state.login.clone())
         };
-        if there.is_some_and(|there| login.as_ref().is_none_or(|login| there < login.began_as)) {
-            self.ask(to, &request("C_Logout", vec![twin.handle], 0))?;
-            locked(&self.state).logins_at[host] = None;
+        let to = To::Application(id);
+        if application
+            .login
+            .is_some_and(|there| login.as_ref().is_none_or(|login| there < login.first_number))
+        {
+            self.ask(to, &request(Function::C_Logout, vec![application.anchor], 0))?;
+            locked(&self.state).set_login_at(id, None);
         }
         let Some(login) = login else { return Ok(()) };
+        let words = vec![application.anchor, login.user_type];
         let code = match &login.secret {
+            Some(secret) => self.ask(to, &request_with(Function::RestoreLogin, words, secret))?,
             None => CKR_USER_NOT_LOGGED_IN,
-            Some(secret) => {
-                let secret = Given { address: PLACE, length: secret.len(), content: Some(secret) };
-                self.ask(to, &Request::new(LOG_IN_AGAIN, vec![twin.handle, login.user_type], vec![secret]))?.1
-            }
         };
         let mut state = locked(&self.state);
         match code {
-            CKR_OK | CKR_USER_ALREADY_LOGGED_IN => {
-                state.logins_at[host] = Some((twin.application, login.number))
+            CKR_OK => state.set_login_at(id, Some(login.number)),
+            // The login continues there under its new PIN.
+            CKR_USER_ALREADY_LOGGED_IN => {
+                state.application(id).into_iter().for_each(|there| there.login = Some(login.number));
             }
             // The host does not know the user or their password yet.
-            CKR_PENDING if self.hosts.has_other(host) => {
-                self.hosts.give_up(twin.application, CATCHING_UP);
+            CKR_PENDING if self.hosts.has_other(host_of(id)) => {
+                self.hosts.give_up(id, CATCHING_UP);
                 return Err(Missed::Ended);
             }
             // The service is short of something, and may agree the next time.
             CKR_FUNCTION_FAILED | CKR_HOST_MEMORY | CKR_DEVICE_MEMORY | CKR_DEVICE_ERROR | CKR_PENDING => {
                 return Err(Missed::Absent(Error::of(code)));
             }
-            _ if state.login.as_ref().is_some_and(|now| now.number == login.number) => state.end_login(true),
+            _ if state.login.as_ref().is_some_and(|now| now.number == login.number) => {
+                state.end_login(true);
+                let _ = Error::UserNotLoggedIn.because(LOGIN_LOST);
+            }
             _ => {}
         }
         Ok(())
@@ -157,73 +201,51 @@ impl Slot {
     /// Ends the login here, and at all hosts that have it.
     fn log_out_everywhere(&self, is_lost: bool) {
         locked(&self.state).end_login(is_lost);
-        let _others_wait = locked(&self.coming_back);
-        let applications = locked(&self.state).logins_at;
-        for (application, _) in applications.into_iter().flatten() {
-            let twin = {
-                let state = locked(&self.state);
-                let twins = state.sessions.values().flat_map(|session| &session.twins);
-                twins
-                    .chain(state.spare.iter().map(|(_, twin)| twin))
-                    .find(|twin| twin.application == application)
-                    .copied()
-            };
-            match twin {
-                // If this fails, the application has ended.
-                Some(twin) => drop(self.bring_login(twin)),
-                // The login ended there with the last session.
-                None => locked(&self.state).logins_at[host_of(application)] = None,
-            }
+        let _recovery = locked(&self.recovery);
+        let applications = locked(&self.state).applications;
+        for application in applications.into_iter().flatten().filter(|one| one.login.is_some()) {
+            // If this fails, the application has ended.
+            let _ = self.update_login(application.id);
         }
         self.hosts.services().for_each(Service::forget_login);
     }
 
-    /// C_Logout. Also succeeds while the service is away.
-    pub fn log_out(&self, call: &mut Call<'_>, take: &dyn Fn(&[u8]) -> Result<CK_RV>) -> Result<CK_RV> {
-        let was_in = locked(&self.state).login.is_some();
-        let returned = self.call(call, take);
-        if returned.is_ok() {
-            let mut state = locked(&self.state);
-            state.end_login(false);
-            state.logins_at[host_of(call.application)] = None;
+    /// C_Logout. It waits for no service that is away.
+    pub(crate) fn log_out(&self) -> Result<CK_RV> {
+        let _one_at_a_time = locked(&self.login_change);
+        let state = locked(&self.state);
+        if state.login.is_none() && !state.has_lost_login {
+            return Err(Error::UserNotLoggedIn);
         }
+        drop(state);
         self.log_out_everywhere(false);
-        match returned {
-            Ok(CKR_OK | CKR_USER_NOT_LOGGED_IN) | Err(Error::DeviceRemoved | Error::DeviceError)
-                if was_in =>
-            {
-                Ok(CKR_OK)
-            }
-            returned => returned,
-        }
+        Ok(CKR_OK)
     }
 
-    /// Asks the service whether the program is still logged in, if it was. An officer may have ended that. `host`: the
-    /// one to ask.
-    pub(crate) fn look_for_login(&self, session: Option<u64>, host: Option<usize>) -> Result<()> {
+    /// Asks a host whether the program is still logged in, if it was. An officer may have ended the login.
+    pub(crate) fn verify_login(&self, session: Option<u64>, host: Option<usize>) -> Result<()> {
         let Some(before) = locked(&self.state).login.as_ref().map(|login| login.number) else {
             return Ok(());
         };
-        let info = request("C_GetSessionInfo", vec![0, PLACE], size_of::<CK_SESSION_INFO>());
-        let mut call = Call::new(info, session, None);
-        (call.keeps_answer, call.host) = (true, host);
-        if self.call(&mut call, &|answer| Ok(protocol::answered(answer)?.0))? != CKR_OK {
-            return Ok(());
-        }
-        let pieces = protocol::answered(&call.answer).map(|(_, pieces)| pieces).unwrap_or_default();
-        let there = pieces.first().and_then(|(_, info)| info.get(8..)?.first_chunk());
-        let is_public = matches!(
-            there.map(|state| u64::from_le_bytes(*state)),
-            Some(CKS_RO_PUBLIC_SESSION | CKS_RW_PUBLIC_SESSION)
-        );
-        let mut state = locked(&self.state);
+        let info = request(Function::C_GetSessionInfo, vec![0, SCRATCH], size_of::<CK_SESSION_INFO>());
+        let mut call = Call::new(Function::C_GetSessionInfo, info, session);
+        call.host = host;
+        let mut is_public = false;
+        self.call(&mut call, &mut |response| {
+            let info = response.output_at(SCRATCH).unwrap_or_default();
+            let state =
+                info.get(std::mem::offset_of!(CK_SESSION_INFO, state)..).and_then(<[u8]>::first_chunk);
+            let state = state.map(|state| u64::from_le_bytes(*state));
+            is_public = matches!(state, Some(CKS_RO_PUBLIC_SESSION | CKS_RW_PUBLIC_SESSION));
+            Ok(())
+        })?;
         // Another thread may have logged in meanwhile.
-        if is_public && state.login.as_ref().is_some_and(|login| login.number == before) {
-            state.end_login(true);
-            state.logins_at[host_of(call.application)] = None;
-            drop(state);
+        if is_public && locked(&self.state).login.as_ref().is_some_and(|login| login.number == before) {
             self.log_out_everywhere(true);
         }
         Ok(())
     }
 }
+
+const LOGIN_LOST: &str = "the login has ended: by an officer or its time limit, or because the user got new keys, or was locked \
+    or deleted; log in again, or restart the program";

@@ -1,119 +1,269 @@
-//! Session objects that a program has back after its service ended: those without a secret, and copies. Programs put public keys
-//! there to verify with them.
+//! The program's session objects. A service has them only in memory, so it gives the client a sealed copy of each. The client
+//! cannot read that copy, and hands it to whichever host needs the object: after a restart, a failover or a fork.
 
-use crate::connection::{Missed, host_of};
+use crate::address::MOST_HOSTS;
+use crate::connection::{Manner, Missed, host_of};
 use crate::error::Error;
+use crate::function::{Class, Function};
 use crate::hosts::To;
 use crate::lock::locked;
-use crate::protocol::{self, Request, Writer};
-use crate::sessions::Twin;
-use crate::slot::{Slot, State};
+use crate::protocol::Writer;
+use crate::recovery::{Attempt, request, request_with};
+use crate::response::{Response, SealedObject};
+use crate::slot::{Call, Slot, State};
 use cryptoki_sys::*;
-use std::collections::BTreeSet;
-use std::result::Result as Outcome;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-/// So many are remembered, and so long may their calls be.
-const MOST: usize = 256;
-const LONGEST: usize = 16 << 10;
+/// How many objects are restored in one round trip. Their responses must fit into the socket's buffer.
+const RESTORE_BATCH: usize = 256;
 
-/// Whether this is the handle of a session object. Handles of records have a bit of their own, and are the same at all hosts.
-pub fn is_of_session(handle: u64) -> bool {
-    const OF_RECORD: u64 = 1 << 62;
-    handle != CK_INVALID_HANDLE && handle & OF_RECORD == 0
+/// Whether this is the handle of a session object. Handles of token objects have a bit of their own, and are the same at all
+/// hosts.
+pub fn is_session_object(handle: u64) -> bool {
+    const TOKEN_OBJECT: u64 = 1 << 62;
+    handle != CK_INVALID_HANDLE && handle & TOKEN_OBJECT == 0
 }
 
-/// A session object, with the call that made it. The call has a number, from which the handle follows.
+#[derive(Clone, Default)]
+pub(crate) struct SessionObjects {
+    /// By handle, which is the order of creation.
+    all: BTreeMap<u64, SessionObject>,
+    /// The session and the handle of each.
+    by_session: BTreeSet<(u64, u64)>,
+    /// For each host: the application that needs no object restored.
+    complete: [Option<u64>; MOST_HOSTS],
+    /// Rises whenever an application may cease to be complete.
+    version: u64,
+}
+
 #[derive(Clone)]
-pub struct SessionObject {
-    pub session: u64,
-    /// It was made while somebody was logged in, so it may be private.
-    pub is_of_login: bool,
-    handle: u64,
-    message: Vec<u8>,
+struct SessionObject {
+    session: u64,
+    is_private: bool,
+    /// The request that restores it. `None` if there is none.
+    restore: Option<Arc<[u8]>>,
+    /// The applications that have it, each with whether it has the latest attributes.
+    replicas: Vec<(u64, bool)>,
 }
 
-/// The handle in an answer that writes one.
-fn handle(answer: &[u8]) -> Option<u64> {
-    let (code, pieces) = protocol::answered(answer).ok()?;
-    let [(_, handle)] = pieces[..] else { return None };
-    handle.try_into().ok().map(u64::from_le_bytes).filter(|_| code == CKR_OK)
+/// An object that a call created or changed.
+pub(crate) struct Reported {
+    handle: u64,
+    is_private: bool,
+    restore: Option<Arc<[u8]>>,
+}
+
+impl Reported {
+    pub fn of(object: &SealedObject<'_>) -> Reported {
+        let mut message = Writer::default();
+        request_with(Function::RestoreObject, vec![0, object.handle], object.sealed).write(&mut message);
+        let restore = (!object.sealed.is_empty()).then(|| message.written().into());
+        Reported { handle: object.handle, is_private: object.is_private, restore }
+    }
+
+    /// The objects in a successful response to this request.
+    pub fn all(call: &Call<'_>, message: &[u8], response: &Response<'_>) -> Vec<Reported> {
+        if let Some(trailer) = &response.trailer {
+            return trailer.objects.iter().map(Reported::of).collect();
+        }
+        // An older service seals nothing. These two calls can be repeated, and their idempotency key gives the same handle.
+        let words = &call.request.words;
+        let (handle, restore) = match call.function {
+            Function::C_CreateObject | Function::C_CopyObject => {
+                (words.last().and_then(|address| response.word_at(*address)), Some(message.into()))
+            }
+            Function::C_SetAttributeValue => (words.get(1).copied(), None),
+            _ => (None, None),
+        };
+        let handle = handle.filter(|handle| is_session_object(*handle));
+        handle.map(|handle| Reported { handle, is_private: true, restore }).into_iter().collect()
+    }
 }
 
 impl SessionObject {
-    /// What a call made for a session, if that is a session object.
-    pub fn of(session: u64, is_of_login: bool, message: &[u8], answer: &[u8]) -> Option<SessionObject> {
-        let handle = handle(answer).filter(|handle| is_of_session(*handle) && message.len() <= LONGEST)?;
-        Some(SessionObject { session, is_of_login, handle, message: message.to_vec() })
+    fn is_current_at(&self, application: u64) -> bool {
+        self.replicas.contains(&(application, true))
+    }
+
+    fn set_replica(&mut self, application: u64, is_current: bool) {
+        self.replicas.retain(|(other, _)| host_of(*other) != host_of(application));
+        self.replicas.push((application, is_current));
+    }
+}
+
+impl SessionObjects {
+    /// The same objects in a forked child, whose applications have none of them.
+    pub fn for_child(&self) -> SessionObjects {
+        let mut copy = SessionObjects { complete: Default::default(), ..self.clone() };
+        copy.all.values_mut().for_each(|object| object.replicas.clear());
+        copy
+    }
+
+    pub fn are_all_at(&self, application: u64) -> bool {
+        self.all.is_empty() || self.complete[host_of(application)] == Some(application)
+    }
+
+    /// Notes an object that this application has just created for this session, or changed.
+    fn store(&mut self, application: u64, session: Option<u64>, reported: Reported) {
+        let Reported { handle, is_private, restore } = reported;
+        let was_complete = self.are_all_at(application);
+        if let Some(session) = session {
+            self.remove(handle);
+            self.by_session.insert((session, handle));
+            self.all
+                .insert(handle, SessionObject { session, is_private, restore: None, replicas: Vec::new() });
+        }
+        let Some(object) = self.all.get_mut(&handle) else { return };
+        object.restore = restore;
+        object.replicas.iter_mut().for_each(|(_, is_current)| *is_current = false);
+        object.set_replica(application, true);
+        self.complete = Default::default();
+        self.complete[host_of(application)] = was_complete.then_some(application);
+        self.version += 1;
+    }
+
+    fn remove(&mut self, handle: u64) -> Option<SessionObject> {
+        let object = self.all.remove(&handle)?;
+        self.by_session.remove(&(object.session, handle));
+        Some(object)
+    }
+
+    pub fn has_of_session(&self, session: u64) -> bool {
+        self.by_session.range((session, 0)..=(session, u64::MAX)).next().is_some()
+    }
+
+    /// Returns whether the session had any.
+    pub fn remove_of_session(&mut self, session: u64) -> bool {
+        let removed = self.by_session.extract_if((session, 0)..=(session, u64::MAX), |_| true);
+        removed.filter_map(|(_, handle)| self.all.remove(&handle)).count() > 0
+    }
+
+    pub fn remove_private(&mut self) {
+        self.all.retain(|_, object| !object.is_private);
+        self.by_session.retain(|(_, handle)| self.all.contains_key(handle));
+    }
+
+    /// An application has another login, under which it may restore objects that it refused before. `has_dropped_private`:
+    /// an earlier login ended there.
+    pub fn login_changed_at(&mut self, application: u64, has_dropped_private: bool) {
+        for object in self.all.values_mut().filter(|object| has_dropped_private && object.is_private) {
+            object.replicas.retain(|(other, _)| *other != application);
+        }
+        self.complete[host_of(application)] = None;
+        self.version += 1;
+    }
+
+    /// Notes that an application has restored an object by this request. Returns false if the object was destroyed meanwhile.
+    fn restored(&mut self, handle: u64, application: u64, message: &Arc<[u8]>) -> bool {
+        let Some(object) = self.all.get_mut(&handle) else { return false };
+        let is_current = object.restore.as_ref().is_some_and(|latest| Arc::ptr_eq(latest, message));
+        object.set_replica(application, is_current);
+        true
     }
 }
 
 impl State {
-    /// Whether this application has the objects that it should have.
-    pub(crate) fn has_objects(&self, application: u64) -> bool {
-        let is_home = self.home.is_none_or(|home| home == host_of(application));
-        self.objects.is_empty() || !is_home || self.has_objects_in == application
-    }
-
-    /// Follows a call that succeeded in this application. `made`: the session object that it made.
-    pub(crate) fn follow_objects(
-        &mut self,
-        application: u64,
-        request: &Request<'_>,
-        made: Option<SessionObject>,
-    ) {
-        let (name, words) = (request.name, &request.words);
-        if made.is_some() && self.objects.is_empty() {
-            self.has_objects_in = application;
+    /// Notes the objects that a successful call created or changed. `has_trailer`: the service reports all of them.
+    pub(crate) fn store_objects(&mut self, call: &Call<'_>, reported: Vec<Reported>, has_trailer: bool) {
+        let is_new = call.function.class() == Class::Create;
+        let Some(session) = call.session.and_then(|number| self.sessions.get_mut(&number)) else { return };
+        if is_new && !has_trailer {
+            (session.has_unknown_objects, self.has_unknown_objects) = (true, true);
         }
-        if matches!(name, "C_DestroyObject" | "C_SetAttributeValue") {
-            // One that was altered is another one than its call makes.
-            self.objects.retain(|object| words.get(1) != Some(&object.handle));
+        for mut object in reported {
+            match (object.is_private, &self.login) {
+                // Another thread logged out meanwhile.
+                (true, None) if has_trailer => continue,
+                (true, None) => object.is_private = false,
+                _ => {}
+            }
+            self.objects.store(call.application, call.session.filter(|_| is_new), object);
         }
-        self.objects.extend(made.filter(|_| self.objects.len() < MOST));
     }
 }
 
 impl Slot {
-    /// Makes the objects of all sessions again, if this application should have them. The caller holds `coming_back`.
-    pub(crate) fn make_all_again(&self, application: u64) -> Outcome<(), Missed> {
-        let sessions: BTreeSet<u64> = {
-            let state = locked(&self.state);
-            if state.has_objects(application) {
+    /// Forgets a session object that the program has destroyed in one application, and destroys it in the others.
+    pub(crate) fn forget_object(&self, handle: u64, destroyed_in: u64) {
+        let replicas = locked(&self.state).objects.remove(handle).map(|object| object.replicas);
+        for (application, _) in replicas.into_iter().flatten().filter(|(other, _)| *other != destroyed_in) {
+            self.destroy_replica(handle, application);
+        }
+    }
+
+    fn destroy_replica(&self, handle: u64, id: u64) {
+        let Some(anchor) = locked(&self.state).application(id).map(|application| application.anchor) else {
+            return;
+        };
+        // If this fails, the application has ended.
+        let _ = self.ask(To::Application(id), &request(Function::C_DestroyObject, vec![anchor, handle], 0));
+    }
+
+    /// Gives an application all session objects that it lacks. The caller holds `recovery`.
+    pub(crate) fn restore_objects(&self, application: u64) -> Attempt<()> {
+        let mut missing = BTreeMap::<u64, Vec<(u64, Arc<[u8]>)>>::new();
+        let version = {
+            let objects = &locked(&self.state).objects;
+            if objects.are_all_at(application) {
                 return Ok(());
             }
-            state.objects.iter().map(|object| object.session).collect()
+            for (handle, object) in
+                objects.all.iter().filter(|(_, object)| !object.is_current_at(application))
+            {
+                let restore = object.restore.clone().map(|message| (*handle, message));
+                missing.entry(object.session).or_default().extend(restore);
+            }
+            objects.version
         };
-        for number in sessions {
-            match self.twin_at(number, host_of(application)) {
-                Ok(twin) if twin.application == application => self.make_again(number, twin)?,
+        for (session, objects) in missing {
+            // An object belongs to its session at the host too, and ends with it.
+            match self.remote_session(session, host_of(application)) {
+                Ok(remote) if remote.application == application => {
+                    let restore = |batch| self.restore_batch(application, remote.handle, batch);
+                    objects.chunks(RESTORE_BATCH).try_for_each(restore)?;
+                }
                 Ok(_) => return Err(Missed::Ended),
                 // Another thread closed the session.
                 Err(Missed::Refused(Error::SessionHandleInvalid)) => {}
                 Err(missed) => return Err(missed),
             }
         }
-        locked(&self.state).has_objects_in = application;
+        let objects = &mut locked(&self.state).objects;
+        if objects.version == version {
+            objects.complete[host_of(application)] = Some(application);
+        }
         Ok(())
     }
 
-    /// Makes the objects of one session again. One that gets another handle is lost.
-    fn make_again(&self, number: u64, twin: Twin) -> Outcome<(), Missed> {
+    /// An object that the host refuses does not exist there, such as the copy of a key that was destroyed. The client keeps it,
+    /// because the host may just be an older one.
+    fn restore_batch(&self, application: u64, session: u64, batch: &[(u64, Arc<[u8]>)]) -> Attempt<()> {
         let mut messages = Writer::default();
-        let all = locked(&self.state).objects.clone();
-        let own: Vec<SessionObject> = all.into_iter().filter(|object| object.session == number).collect();
-        own.iter().for_each(|object| messages.messages(&object.message));
-        messages.address(twin.handle);
-        let mut lost = Vec::new();
-        let mut expected = own.iter().map(|object| object.handle);
-        let written = (messages.written(), own.len());
-        self.hosts.call(To::Application(twin.application), Default::default(), written, |answer| {
-            let expected = expected.next();
-            if answer.ok().and_then(handle) != expected {
-                lost.extend(expected);
+        messages.reserve(batch.iter().map(|(_, message)| message.len()).sum(), self.room_for)?;
+        batch.iter().for_each(|(_, message)| messages.raw(message));
+        messages.address(session);
+        let mut codes = Vec::new();
+        self.hosts.call(
+            To::Application(application),
+            Manner::default(),
+            (messages.written(), batch.len()),
+            |message| {
+                codes.push(Response::parse(message?)?.code);
+                Ok(())
+            },
+        )?;
+        for ((handle, message), _) in batch.iter().zip(&codes).filter(|(_, code)| **code == CKR_OK) {
+            let is_wanted = locked(&self.state).objects.restored(*handle, application, message);
+            if !is_wanted {
+                self.destroy_replica(*handle, application);
             }
-            Ok(())
-        })?;
-        locked(&self.state).objects.retain(|object| !lost.contains(&object.handle));
-        Ok(())
+        }
+        // The host is short of something. The call fails, and the next one tries again.
+        let is_transient =
+            |code: &&CK_RV| matches!(**code, CKR_HOST_MEMORY | CKR_FUNCTION_FAILED | CKR_DEVICE_ERROR);
+        codes.iter().find(is_transient).map_or(Ok(()), |code| {
+            Err(Error::of(*code).because("the service cannot restore the program's session objects").into())
+        })
     }
 }

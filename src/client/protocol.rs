@@ -1,19 +1,5 @@
-//! How calls and their results are written. Numbers are little-endian, and C structures are those of 64-bit Linux.
-//!
-//! A connection begins with the byte [`VERSION`] from each side, where p11-kit's clients and servers send smaller ones. A
-//! service answers a newer client with its own version, and both speak that.
-//! Then comes a greeting of the client: the number and the secret of its application, or zeros for a new one. The
-//! service answers with both. Each further message is a call, or its answer:
-//!
-//! * a call: the function's name, its arguments as words, and the memory that it reads or may write;
-//! * an answer: the return value, and what the function wrote.
-//!
-//! So that programs outlive their service, there are two requests that are no C functions, [`KEEP_LOGIN`] and
-//! [`LOG_IN_AGAIN`], and a call may have a number ([`NUMBER`]). An earlier service answers the requests with
-//! CKR_FUNCTION_NOT_SUPPORTED, and overlooks numbers.
-//!
-//! Between hosts the same messages go through TLS. There, a notice may come before an answer ([`CHANGED`]), and a client may ask
-//! a host to [`CATCH_UP`].
+//! The framing of the protocol between the library and a service, and its requests. docs/protocol.md describes it. Numbers are
+//! little-endian, and C structures are those of 64-bit Linux.
 
 use crate::RoomFor;
 use crate::error::{Error, Result};
@@ -45,23 +31,11 @@ pub fn check(answered: u8) -> std::result::Result<(), &'static str> {
     }
 }
 
-/// Asks for a secret that brings the login of a session's slot back at another application, and after the service ended. At a
-/// socket it is good until the last process closes this connection. Between hosts it is a ticket, which all of them take.
-pub const KEEP_LOGIN: &str = "keep login";
-
-/// Brings that login back. Its arguments are a session and the user's type (CKU_), and its memory is the secret. A host
-/// answers CKR_PENDING if it is behind the one that gave the secret.
-pub const LOG_IN_AGAIN: &str = "log in again";
-
 /// What a notice has in the place of a return value. Marks follow: they name what the call changed in the token.
 pub const CHANGED: [u8; 8] = [0xff; 8];
 
 /// The most bytes of marks in one notice.
 pub const MOST_MARKS: usize = 1024;
-
-/// Asks a host to wait until it has what other hosts changed. Its argument is the slot, and its memory has the marks. The
-/// answer is CKR_PENDING if the host does not get it in time.
-pub const CATCH_UP: &str = "catch up";
 
 /// How long a host waits for what another one changed.
 pub const CATCHING_UP: std::time::Duration = std::time::Duration::from_secs(2);
@@ -73,6 +47,8 @@ pub type Number = [u8; 16];
 const NUMBER: u64 = u64::MAX - 15;
 /// The address instead, if the call went to another host before.
 const NUMBER_SENT_ELSEWHERE: u64 = u64::MAX - 31;
+/// Empty memory at this address, just before the number, asks for a trailer in the response. Older services ignore it.
+const WANTS_TRAILER: u64 = u64::MAX - 47;
 
 /// An application: its number, and a secret that lets further connections join it.
 pub type Application = [u8; 24];
@@ -94,6 +70,7 @@ pub struct Request<'a> {
     pub number: Option<Number>,
     /// Another host got this number and did not answer. This one makes nothing for the token under it.
     pub was_sent_elsewhere: bool,
+    pub wants_trailer: bool,
 }
 
 /// Messages that are being written, one behind the other. The heap wipes them, as all memory that is freed.
@@ -136,8 +113,8 @@ impl Writer {
         }
     }
 
-    /// Adds messages that were written before.
-    pub fn messages(&mut self, written: &[u8]) {
+    /// Adds bytes without their length, such as messages that were written before.
+    pub fn raw(&mut self, written: &[u8]) {
         self.bytes.extend_from_slice(written);
     }
 
@@ -206,16 +183,6 @@ impl Writer {
     }
 }
 
-/// What an answer writes, and where.
-pub type Piece<'a> = (u64, &'a [u8]);
-
-/// What an answer returns, and what it writes.
-pub fn answered(answer: &[u8]) -> Result<(CK_RV, Vec<Piece<'_>>)> {
-    let mut reader = Reader(answer);
-    let code = reader.word()? as CK_RV;
-    Ok((code, reader.list(12, |reader| Ok((reader.word()?, reader.bytes()?)))?))
-}
-
 /// The most arguments or places in memory that a call may have. An attribute has two places.
 const MOST_ITEMS: usize = 10_000;
 
@@ -274,7 +241,7 @@ impl<'a> Reader<'a> {
 impl<'a> Request<'a> {
     /// A call without a number.
     pub fn new(name: &'a str, words: Vec<u64>, memory: Vec<Given<'a>>) -> Request<'a> {
-        Request { name, words, memory, number: None, was_sent_elsewhere: false }
+        Request { name, words, memory, number: None, was_sent_elsewhere: false, wants_trailer: false }
     }
 
     /// How many bytes of memory the function reads.
@@ -296,8 +263,10 @@ impl<'a> Request<'a> {
         let number = self.number.as_ref();
         let address = if self.was_sent_elsewhere { NUMBER_SENT_ELSEWHERE } else { NUMBER };
         let number = number.map(|number| Given { address, length: number.len(), content: Some(number) });
-        to.count(self.memory.len() + usize::from(number.is_some()));
-        self.memory.iter().chain(&number).for_each(|one| to.memory(*one));
+        let trailer =
+            self.wants_trailer.then_some(Given { address: WANTS_TRAILER, length: 0, content: None });
+        to.count(self.memory.len() + trailer.iter().len() + number.iter().len());
+        self.memory.iter().chain(&trailer).chain(&number).for_each(|one| to.memory(*one));
         to.end();
     }
 
@@ -310,8 +279,9 @@ impl<'a> Request<'a> {
         let last = memory.pop_if(|last| [NUMBER, NUMBER_SENT_ELSEWHERE].contains(&last.address));
         let was_sent_elsewhere = last.is_some_and(|last| last.address == NUMBER_SENT_ELSEWHERE);
         let number = last.and_then(|last| last.content?.try_into().ok());
+        let wants_trailer = memory.pop_if(|last| last.address == WANTS_TRAILER).is_some();
         if reader.0.is_empty() {
-            Ok(Request { name, words, memory, number, was_sent_elsewhere })
+            Ok(Request { name, words, memory, number, was_sent_elsewhere, wants_trailer })
         } else {
             Err(Error::DataInvalid)
         }
@@ -437,7 +407,7 @@ mod tests {
     #[test]
     fn messages_come_one_after_the_other() {
         let mut all = Writer::default();
-        all.messages(&written());
+        all.raw(&written());
         all.begin();
         all.end();
         let all = all.written();

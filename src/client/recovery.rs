@@ -1,243 +1,160 @@
-//! The sessions of a program. The service has only their twins, so they are there again after it ended.
+//! Brings a host up to date before it gets a call: a remote session, the program's changes, its login, and its session objects.
+//! The same steps serve a first call at a host, a restart, a failover and a forked child.
 
 use crate::connection::{Manner, Missed, host_of};
 use crate::error::{Error, Result};
+use crate::function::Function;
 use crate::hosts::To;
 use crate::lock::locked;
-use crate::protocol::{self, Given, Request, Writer};
-use crate::sessions::{Session, Twin};
+use crate::protocol::{Given, Request, Writer};
+use crate::response::Response;
+use crate::sessions::RemoteSession;
 use crate::slot::{Slot, State};
-use crate::tries::Tries;
 use cryptoki_sys::*;
-use std::result::Result as Outcome;
 
-/// Where a request of the client's own has its results: it needs no memory of the program.
-pub(crate) const PLACE: u64 = 1 << 40;
+/// The address of the memory of the client's own requests. It is no memory of the program.
+pub(crate) const SCRATCH: u64 = 1 << 40;
 
-/// So many sessions at each service wait for the next one here.
-const SPARE: usize = 16;
+pub(crate) type Attempt<T> = std::result::Result<T, Missed>;
 
-/// A request of the client's own.
-pub(crate) fn request(name: &'static str, words: Vec<u64>, room: usize) -> Request<'static> {
-    let memory =
-        if room == 0 { Vec::new() } else { vec![Given { address: PLACE, length: room, content: None }] };
-    Request::new(name, words, memory)
+/// The program's application at one host.
+#[derive(Clone, Copy)]
+pub(crate) struct Application {
+    pub id: u64,
+    /// A session that stays open while the program has any. Without it, closing the last other one would end the login there.
+    pub anchor: u64,
+    /// The number of the login that it has ([`crate::login::Login`]).
+    pub login: Option<u64>,
 }
 
-/// The number in the first memory that an answer writes.
-fn number(answer: &[u8]) -> Option<u64> {
-    let (_, pieces) = protocol::answered(answer).ok()?;
-    pieces.first()?.1.first_chunk().map(|bytes| u64::from_le_bytes(*bytes))
+/// A request of the client's own, with so many bytes for output at [`SCRATCH`].
+pub(crate) fn request(function: Function, words: Vec<u64>, room: usize) -> Request<'static> {
+    let memory = (room > 0).then_some(Given { address: SCRATCH, length: room, content: None });
+    Request::new(function.name(), words, memory.into_iter().collect())
 }
 
-/// What C_GetSessionInfo and C_GetTokenInfo say of sessions.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SessionInfo {
-    pub state: CK_STATE,
-    pub flags: CK_FLAGS,
+/// A request of the client's own, with this input at [`SCRATCH`].
+pub(crate) fn request_with(function: Function, words: Vec<u64>, input: &[u8]) -> Request<'_> {
+    let memory = Given { address: SCRATCH, length: input.len(), content: Some(input) };
+    Request::new(function.name(), words, vec![memory])
 }
 
 impl State {
-    /// Whether somebody is logged in as an officer, who may have read-write sessions only.
-    fn is_officers(&self) -> bool {
-        self.login.as_ref().is_some_and(|login| login.user_type == CKU_SO)
+    /// `None` if the application has been replaced by a later one.
+    pub(crate) fn application(&mut self, id: u64) -> Option<&mut Application> {
+        self.applications[host_of(id)].as_mut().filter(|application| application.id == id)
     }
 
-    /// Whether this application has all that the program expects there.
-    fn is_prepared(&self, application: u64) -> bool {
-        self.changes.has_all(host_of(application))
+    fn is_up_to_date(&mut self, application: u64, needs_objects: bool) -> bool {
+        self.changes.has_all(application)
             && self.has_login(application)
-            && self.has_objects(application)
+            && (!needs_objects || self.objects.are_all_at(application))
     }
 }
 
 impl Slot {
-    /// Makes one request of the client's own. Returns the application, the return value and the answer.
-    pub(crate) fn ask(&self, to: To, request: &Request<'_>) -> Outcome<(u64, CK_RV, Vec<u8>), Missed> {
-        let (mut message, mut all) = (Writer::default(), Vec::new());
-        request.write(&mut message);
+    /// Sends one request of the client's own. Returns its return value.
+    pub(crate) fn ask(&self, to: To, request: &Request<'_>) -> Attempt<CK_RV> {
         let mut code = CKR_OK;
-        let written = (message.written(), 1);
-        let answered = self.hosts.call(to, Manner::default(), written, |answer| {
-            all = answer?.to_vec();
-            code = protocol::answered(&all)?.0;
-            Ok(())
-        })?;
-        Ok((answered.application, code, all))
+        self.ask_all(to, std::slice::from_ref(request), |response| code = response.code)?;
+        Ok(code)
     }
 
-    /// The session's twin at a host, in an application that has the program's changes, login and objects.
-    pub(crate) fn twin(&self, number: u64, host: usize) -> Outcome<Twin, Missed> {
+    /// Sends requests of the client's own in one round trip. Returns the application that answered.
+    pub(crate) fn ask_all(
+        &self,
+        to: To,
+        requests: &[Request<'_>],
+        mut read: impl FnMut(&Response<'_>),
+    ) -> Attempt<u64> {
+        let mut messages = Writer::default();
+        requests.iter().for_each(|request| request.write(&mut messages));
+        let read = |message: Result<&[u8]>| Response::parse(message?).map(|response| read(&response));
+        Ok(self.hosts.call(to, Manner::default(), (messages.written(), requests.len()), read)?.application)
+    }
+
+    /// The remote session for a session's call, at a host that is up to date.
+    pub(crate) fn prepare(&self, number: u64, host: usize, needs_objects: bool) -> Attempt<RemoteSession> {
         {
             let mut state = locked(&self.state);
-            if let Some(twin) = self.present_twin(&mut state, number, host)?
-                && state.is_prepared(twin.application)
+            if let Some(remote) = self.existing_remote(&mut state, number, host)?
+                && state.is_up_to_date(remote.application, needs_objects)
             {
-                return Ok(twin);
+                return Ok(remote);
             }
         }
-        let _others_wait = locked(&self.coming_back);
-        let twin = self.twin_at(number, host)?;
-        self.catch_up(twin.application)?;
-        self.bring_login(twin)?;
-        self.make_all_again(twin.application)?;
-        Ok(twin)
+        let _recovery = locked(&self.recovery);
+        let remote = self.remote_session(number, host)?;
+        self.catch_up(remote.application)?;
+        self.update_login(remote.application)?;
+        if needs_objects {
+            self.restore_objects(remote.application)?;
+        }
+        Ok(remote)
     }
 
-    fn present_twin(&self, state: &mut State, number: u64, host: usize) -> Result<Option<Twin>> {
-        let session = state.sessions.get_mut(&number).ok_or(Error::SessionHandleInvalid)?;
-        session.drop_twins(|application| !self.hosts.has(application));
-        Ok(session.twin(host))
+    fn existing_remote(&self, state: &mut State, number: u64, host: usize) -> Result<Option<RemoteSession>> {
+        let session = state.session(number)?;
+        session.retain_remotes(|application| self.hosts.has(application));
+        Ok(session.remote(host).copied())
     }
 
-    /// The session's twin at a host. Makes one if there is none, or its application ended. The caller holds `coming_back`.
-    pub(crate) fn twin_at(&self, number: u64, host: usize) -> Outcome<Twin, Missed> {
+    /// A session's remote session at a host, which is opened if there is none. The caller holds `recovery`.
+    pub(crate) fn remote_session(&self, number: u64, host: usize) -> Attempt<RemoteSession> {
         let flags = {
             let mut state = locked(&self.state);
-            if let Some(twin) = self.present_twin(&mut state, number, host)? {
-                return Ok(twin);
+            if let Some(remote) = self.existing_remote(&mut state, number, host)? {
+                return Ok(remote);
             }
-            state.sessions.get(&number).ok_or(Error::SessionHandleInvalid)?.flags
+            state.session(number)?.flags
         };
-        // The host failed while this thread waited for its turn.
+        // The host failed while this thread waited for the lock.
         if self.hosts.is_resting(host) && self.hosts.has_other(host) {
             return Err(Missed::Ended);
         }
-        let twin = self.open(flags, host)?;
+        let remote = self.open_remote(flags, host)?;
         let state = &mut *locked(&self.state);
         let Some(session) = state.sessions.get_mut(&number) else {
-            state.spare.push((flags, twin));
+            state.spare.push((flags, remote));
             return Err(Error::SessionHandleInvalid.into());
         };
-        session.twins.push(twin);
-        Ok(twin)
+        session.remotes.push(remote);
+        Ok(remote)
     }
 
-    /// Opens a session at a host. The caller holds `coming_back`.
-    fn open(&self, flags: CK_FLAGS, host: usize) -> Outcome<Twin, Missed> {
-        {
+    /// Opens a session at a host, or takes a spare one. A new application also gets its anchor. The caller holds `recovery`.
+    pub(crate) fn open_remote(&self, flags: CK_FLAGS, host: usize) -> Attempt<RemoteSession> {
+        let known = {
             let mut state = locked(&self.state);
-            state.spare.retain(|(_, twin)| self.hosts.has(twin.application));
-            let fits =
-                |(others, twin): &(CK_FLAGS, Twin)| *others == flags && host_of(twin.application) == host;
-            if let Some(place) = state.spare.iter().position(fits) {
-                return Ok(state.spare.swap_remove(place).1);
-            }
-        }
-        let open = request("C_OpenSession", vec![self.config.theirs, flags, 0, 0, PLACE], 8);
-        let (application, code, answer) = self.ask(To::Host(host), &open)?;
-        let handle = number(&answer).filter(|_| code == CKR_OK).ok_or(Error::of(code))?;
-        Ok(Twin { application, handle })
-    }
-
-    /// C_OpenSession. The service hears of the session with the first call that needs it, if it accepted one with the same flags.
-    pub fn open_session(&self, number: u64, flags: CK_FLAGS) -> Result<()> {
-        let mut tries = Tries::new(&self.hosts);
-        loop {
-            let opened = {
-                let _others_wait = locked(&self.coming_back);
-                let is_known = {
-                    let state = locked(&self.state);
-                    // A host may not have heard of the login.
-                    if state.is_officers() && flags & CKF_RW_SESSION == 0 {
-                        return Err(Error::SessionReadWriteSoExists);
-                    }
-                    state.sessions.values().any(|session| session.flags == flags) && !state.is_officers()
-                };
-                let opened =
-                    if is_known { Ok(None) } else { self.open(flags, self.hosts.preferred()).map(Some) };
-                // Under the same lock, so that the end of the last session does not end this one, too.
-                opened.map(|twin| {
-                    locked(&self.state).sessions.insert(number, Session::new(flags, twin));
-                })
+            state.spare.retain(|(_, remote)| self.hosts.has(remote.application));
+            let fits = |(spare, remote): &(CK_FLAGS, RemoteSession)| {
+                *spare == flags && host_of(remote.application) == host
             };
-            match opened {
-                Ok(()) => return Ok(()),
-                Err(Missed::Refused(error)) => return Err(error),
-                Err(Missed::Absent(error) | Missed::Cut(error)) if !tries.wait() => return Err(error),
-                Err(Missed::Ended) if !tries.wait() => return Err(Error::DeviceRemoved),
-                Err(_) => {}
+            if let Some(index) = state.spare.iter().position(fits) {
+                return Ok(state.spare.swap_remove(index).1);
             }
-        }
-    }
-
-    /// C_CloseSession. Another session may take the twin.
-    pub fn close_session(&self, number: u64) -> Result<()> {
-        let _others_wait = {
-            let state = locked(&self.state);
-            if !state.sessions.contains_key(&number) {
-                return Err(Error::SessionHandleInvalid);
-            }
-            let is_last = state.sessions.len() == 1;
-            drop(state);
-            is_last.then(|| locked(&self.coming_back))
+            state.applications[host].map(|application| application.id).filter(|id| self.hosts.has(*id))
         };
-        let mut state = locked(&self.state);
-        if state.sessions.len() == 1 && _others_wait.is_some() && state.sessions.contains_key(&number) {
-            drop(state);
-            self.end_all_sessions();
-            return Ok(());
-        }
-        let session = state.sessions.remove(&number).ok_or(Error::SessionHandleInvalid)?;
-        state.objects.retain(|object| object.session != number);
-        let twins = session.twins.iter().filter(|twin| self.hosts.has(twin.application));
-        if session.is_clean() && state.spare.len() < SPARE * self.hosts.count() {
-            state.spare.extend(twins.map(|twin| (session.flags, *twin)));
-            return Ok(());
-        }
-        drop(state);
-        twins.for_each(|twin| self.close(*twin));
-        Ok(())
-    }
-
-    /// Closes a session at the service. If that ended, there is none.
-    pub(crate) fn close(&self, twin: Twin) {
-        let _ = self.ask(To::Application(twin.application), &request("C_CloseSession", vec![twin.handle], 0));
-    }
-
-    /// C_CloseAllSessions.
-    pub fn close_all_sessions(&self) {
-        let _others_wait = locked(&self.coming_back);
-        self.end_all_sessions();
-    }
-
-    /// Ends all sessions, and the login with them. The caller holds `coming_back`, so that nobody opens another one meanwhile.
-    fn end_all_sessions(&self) {
-        {
-            let mut state = locked(&self.state);
-            let State { began_with_service, changes, logins, .. } = std::mem::take(&mut *state);
-            *state = State { began_with_service, changes, logins, ..State::default() };
-        }
-        for service in self.hosts.services() {
-            if let Some(present) = service.present() {
-                let _ = self.ask(
-                    To::Application(present),
-                    &request("C_CloseAllSessions", vec![self.config.theirs], 0),
-                );
-            }
-            service.forget_login();
-        }
-    }
-
-    /// C_GetSessionInfo.
-    pub fn session_info(&self, number: u64) -> Result<SessionInfo> {
-        let state = locked(&self.state);
-        let flags = state.sessions.get(&number).ok_or(Error::SessionHandleInvalid)?.flags;
-        let can_write = flags & CKF_RW_SESSION != 0;
-        let state = match (state.login.as_ref().map(|login| login.user_type), can_write) {
-            (None, false) => CKS_RO_PUBLIC_SESSION,
-            (None, true) => CKS_RW_PUBLIC_SESSION,
-            (Some(CKU_SO), _) => CKS_RW_SO_FUNCTIONS,
-            (Some(_), false) => CKS_RO_USER_FUNCTIONS,
-            (Some(_), true) => CKS_RW_USER_FUNCTIONS,
+        let open = |flags| {
+            let words = vec![self.config.theirs, flags, 0, 0, SCRATCH];
+            Request { wants_trailer: true, ..request(Function::C_OpenSession, words, 8) }
         };
-        Ok(SessionInfo { state, flags: flags & (CKF_SERIAL_SESSION | CKF_RW_SESSION) })
-    }
-
-    /// How many sessions the program has, and how many of them may write.
-    pub fn session_counts(&self) -> (usize, usize) {
-        let state = locked(&self.state);
-        let can_write = state.sessions.values().filter(|session| session.flags & CKF_RW_SESSION != 0);
-        (state.sessions.len(), can_write.count())
+        // An officer's login allows read-write sessions only.
+        let anchor = known.is_none().then(|| open(CKF_SERIAL_SESSION | CKF_RW_SESSION));
+        let requests: Vec<_> = anchor.into_iter().chain([open(flags)]).collect();
+        let mut handles = Vec::new();
+        let application =
+            self.ask_all(known.map_or(To::Host(host), To::Application), &requests, |response| {
+                if handles.is_empty() {
+                    response.log_reasons();
+                }
+                let handle = response.word_at(SCRATCH).filter(|_| response.code == CKR_OK);
+                handles.push(handle.ok_or(Error::of(response.code)));
+            })?;
+        if let [anchor, _] = handles[..] {
+            let new = Application { id: application, anchor: anchor?, login: None };
+            locked(&self.state).applications[host] = Some(new);
+        }
+        Ok(RemoteSession { application, handle: handles.pop().ok_or(Error::GeneralError)??, stale: 0 })
     }
 }

@@ -1,56 +1,51 @@
-//! Which of a slot's hosts gets a call.
+//! Chooses the host for a call.
 //!
-//! * An operation goes to the host with the fewest calls when it begins, and stays there.
-//! * Session objects are in the memory of one host, and all sessions must see them. So they are all at the same host, the
-//!   program's home. Calls that make objects, search, or name a session object go there.
+//! * A session's operations start at the host with the fewest calls, and stay there while it answers.
+//! * Calls that create objects, search, or use a session object go to one host, the program's home. Any host can restore session
+//!   objects, but that takes a round trip.
 
-use crate::error::{Error, Result};
-use crate::hosts::To;
+use crate::error::Result;
+use crate::function::{Class, Function};
 use crate::lock::locked;
-use crate::recovery::request;
 use crate::slot::{Call, Slot};
 
-impl Call<'_> {
-    fn needs_home(&self) -> bool {
-        self.names_session_object || self.function.makes || self.request.name == "C_FindObjectsInit"
-    }
+/// Where a call goes.
+#[derive(Clone, Copy)]
+pub(crate) struct Route {
+    pub host: usize,
+    /// The host must have the program's session objects.
+    pub needs_objects: bool,
 }
 
 impl Slot {
-    /// The place of the host for this call.
-    pub(crate) fn route(&self, call: &Call<'_>) -> Result<usize> {
-        if self.hosts.count() == 1 {
-            return Ok(0);
-        }
-        let Some(number) = call.session else {
-            return Ok(call.host.unwrap_or_else(|| self.hosts.least_busy()));
-        };
-        if !call.function.is_of_operation && (call.host.is_some() || call.needs_home()) {
-            return Ok(call.host.unwrap_or_else(|| self.home()));
-        }
-        let (bound, needs_home) = {
+    pub(crate) fn route(&self, call: &Call<'_>) -> Result<Route> {
+        // A mechanism's parameter may name further keys. After a new PIN, the host seals the private objects again.
+        let mut needs_objects = call.names_session_object
+            || call.function.class() == Class::Create
+            || matches!(call.function, Function::C_FindObjectsInit | Function::C_SetPIN);
+        let mut bound = None;
+        if let Some(number) = call.session.filter(|_| call.affects_operations) {
             let mut state = locked(&self.state);
-            let session = state.sessions.get_mut(&number).ok_or(Error::SessionHandleInvalid)?;
-            session.drop_twins(|application| !self.hosts.has(application));
-            (session.bound_to(), session.journal.needs_home || call.needs_home())
-        };
-        let host = match (call.host, bound) {
-            (Some(host), _) => host,
-            _ if needs_home => self.home(),
-            (_, Some(host)) => host,
-            _ => self.hosts.least_busy(),
-        };
-        let left = locked(&self.state).sessions.get_mut(&number).and_then(|session| session.move_to(host));
-        if let Some(twin) = left {
-            let _ = self.ask(
-                To::Application(twin.application),
-                &request("C_SessionCancel", vec![twin.handle, !0], 0),
-            );
+            let has_unknown_objects = state.has_unknown_objects;
+            let session = state.session(number)?;
+            if self.hosts.count() > 1 {
+                session.retain_remotes(|application| self.hosts.has(application));
+            }
+            needs_objects |= session.operations.uses_session_objects;
+            // The objects of an older service are at the home host alone, so the operations must move there.
+            let must_move = needs_objects && has_unknown_objects;
+            bound = (session.operations.at_host() != 0 && !must_move).then_some(session.host);
         }
-        Ok(host)
+        let host = match call.host.or(bound) {
+            Some(host) => host,
+            None if self.hosts.count() == 1 => 0,
+            None if needs_objects => self.home(),
+            None => self.hosts.least_busy(),
+        };
+        Ok(Route { host, needs_objects })
     }
 
-    /// The host with the program's session objects. When it fails, another one takes its place for good.
+    /// When the home host fails, another one takes its place for good.
     fn home(&self) -> usize {
         let before = locked(&self.state).home;
         if let Some(home) = before.filter(|home| !self.hosts.is_resting(*home)) {
@@ -64,11 +59,12 @@ impl Slot {
         home
     }
 
-    /// Another host for a change that a host refused because it is cut off from its cluster. `refused`: the hosts that did.
+    /// Another host for a change that these hosts refused because they are cut off from their cluster.
     pub(crate) fn detour(&self, call: &Call<'_>, refused: &[usize]) -> Option<usize> {
-        let may_move = !call.function.is_of_operation && !call.names_session_object;
+        let is_pinned =
+            call.affects_operations || call.names_session_object && locked(&self.state).has_unknown_objects;
         self.hosts
             .in_order()
-            .find(|host| may_move && !refused.contains(host) && !self.hosts.is_resting(*host))
+            .find(|host| !is_pinned && !refused.contains(host) && !self.hosts.is_resting(*host))
     }
 }

@@ -1,279 +1,249 @@
-//! What a client knows of its sessions at a service.
-//!
-//! Programs begin the same operation again and again: C_SignInit with the same key, C_Sign. The second time, the first
-//! call is answered here, and goes to the service together with the next one. So a signature takes one trip. If the key
-//! cannot be used any more, that next call says so.
+//! The program's sessions. The client owns them, so they survive a restart of the service. A host has a remote session for one
+//! from the first call that needs it (`recovery`).
 
-use crate::connection::host_of;
+use crate::connection::{Missed, host_of};
 use crate::error::{Error, Result};
-use crate::function::{Function, Step, asks_length};
-use crate::journal::Journal;
+use crate::function::{Function, OperationSet};
+use crate::hosts::To;
+use crate::lock::locked;
+use crate::operations::Operations;
+use crate::recovery::request;
+use crate::slot::{Slot, State};
 use cryptoki_sys::*;
-use std::collections::HashMap;
+use std::sync::{Arc, Mutex};
 
-/// The beginning of an operation, so that it can be compared with the next one.
-#[derive(Clone, PartialEq, Eq)]
-pub struct Beginning {
-    pub name: &'static str,
-    /// The function's arguments, with the mechanism's number in the place of its address.
-    pub words: Vec<u64>,
-    /// The mechanism's parameter.
-    pub parameter: Vec<u8>,
-}
+/// How many unused remote sessions are kept for each host.
+const MAX_SPARE: usize = 16;
 
-/// Tells if a function begins an operation with a mechanism.
-pub fn begins(name: &str) -> bool {
-    matches!(name, "C_EncryptInit" | "C_DecryptInit" | "C_SignInit" | "C_VerifyInit" | "C_DigestInit")
-}
-
-/// A session at the service.
+/// A session at a service.
 #[derive(Clone, Copy)]
-pub struct Twin {
+pub(crate) struct RemoteSession {
     pub application: u64,
     pub handle: u64,
+    /// Operations, or a search (CKF_FIND_OBJECTS), that the client has ended. They are cancelled ahead of the next one.
+    pub stale: CK_FLAGS,
 }
 
-pub struct Session {
+pub(crate) struct Session {
     /// The flags of C_OpenSession.
     pub flags: CK_FLAGS,
-    /// One at each host where a call needed one.
-    pub twins: Vec<Twin>,
-    /// The place of the host where its operations run.
+    /// At most one for each host.
+    pub remotes: Vec<RemoteSession>,
+    /// The host where its operations run.
     pub host: usize,
-    /// Operations that failed, and may go on at this host all the same: one that waits for its key's PIN, one of two that run
-    /// together, or one for messages after a forged message.
-    may_go_on: CK_FLAGS,
-    /// Why an operation could not go on at another service. Its next call returns this.
-    lost: Option<Error>,
-    /// The last beginning that went well.
-    last: Option<Beginning>,
-    /// The operations that run, or may, as flags of C_SessionCancel.
-    active: CK_FLAGS,
-    pub journal: Journal,
-    /// They were restored and not continued yet, so the next beginning of the same kind replaces them.
-    gives_way: bool,
-    /// A PIN was given for the operation that runs.
-    is_confirmed: bool,
-    /// What a search found and the program has not fetched, the next one last.
+    pub operations: Operations,
+    /// The results of a search that the program has not fetched, the next one last.
     pub found: Option<Vec<u64>>,
-    /// Something may be left in the twin: objects that end with it, or an operation.
-    is_used: bool,
-    /// Keys may have changed since the operation began, so each of its calls must be answered by the service.
-    is_in_doubt: bool,
+    /// An older service may have session objects of this session that the client does not know.
+    pub has_unknown_objects: bool,
+    /// Each running call holds a reference. Calls of operations and searches also lock it, as they do in the process.
+    pub calls: Arc<Mutex<()>>,
 }
 
-/// An operation from C_SetOperationState. Only the service knows which one.
-const RESTORED: CK_FLAGS = 1 << 63;
-
-pub type Sessions = HashMap<u64, Session>;
+/// What C_GetSessionInfo says of a session.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SessionInfo {
+    pub state: CK_STATE,
+    pub flags: CK_FLAGS,
+}
 
 impl Session {
-    pub fn new(flags: CK_FLAGS, twin: Option<Twin>) -> Session {
+    fn new(flags: CK_FLAGS, remote: Option<RemoteSession>) -> Session {
         Session {
             flags,
-            twins: twin.into_iter().collect(),
-            host: twin.map_or(0, |twin| host_of(twin.application)),
-            may_go_on: 0,
-            lost: None,
-            last: None,
-            active: 0,
-            journal: Journal::default(),
-            gives_way: false,
-            is_confirmed: false,
+            remotes: remote.into_iter().collect(),
+            host: remote.map_or(0, |remote| host_of(remote.application)),
+            operations: Operations::default(),
             found: None,
-            is_used: false,
-            is_in_doubt: false,
+            has_unknown_objects: false,
+            calls: Arc::default(),
         }
     }
 
     /// The same session in a forked child.
     pub fn for_child(&self) -> Session {
-        let mut journal = self.journal.clone();
-        let active = if journal.begin_again() { self.active } else { 0 };
-        Session { active, journal, found: self.found.clone(), ..Session::new(self.flags, None) }
+        let (operations, found) = (self.operations.snapshot(), self.found.clone());
+        Session { operations, found, ..Session::new(self.flags, None) }
     }
 
-    /// Tells if the service will accept this beginning: it accepted the same one before, and nothing happened since.
-    pub fn knows(&self, beginning: &Beginning) -> bool {
-        self.active == 0 && self.last.as_ref() == Some(beginning)
+    pub fn remote(&mut self, host: usize) -> Option<&mut RemoteSession> {
+        self.remotes.iter_mut().find(|remote| host_of(remote.application) == host)
     }
 
-    /// Tells if a call can wait for the next one: it gives data to an operation and has no result.
-    /// `given`: how many bytes it has.
-    pub fn can_wait(&self, name: &str, function: Function, words: &[u64], given: usize) -> bool {
-        let Some((operation, Step::Continues)) = function.step else { return false };
-        let has_no_result = matches!(name, "C_SignUpdate" | "C_VerifyUpdate" | "C_DigestUpdate");
-        let is_given = matches!(words, [_, _, length] if *length == given as u64);
-        has_no_result && is_given && self.active == operation && !self.is_in_doubt
-    }
-
-    /// Keeps a call for the next one.
-    pub fn put_off(&mut self, function: Function, message: &[u8]) {
-        if let Some((operation, Step::Begins)) = function.step {
-            (self.active, self.lost) = (operation, None);
-        }
-        self.journal.add(message, None);
-    }
-
-    pub fn twin(&self, host: usize) -> Option<Twin> {
-        self.twins.iter().find(|twin| host_of(twin.application) == host).copied()
-    }
-
-    /// Forgets the twins whose applications have ended.
-    pub fn drop_twins(&mut self, has_ended: impl Fn(u64) -> bool) {
-        let had_own = self.twin(self.host).is_some();
-        self.twins.retain(|twin| !has_ended(twin.application));
-        if had_own && self.twin(self.host).is_none() {
-            self.leave_host();
+    /// Forgets the remote sessions whose applications have ended.
+    pub fn retain_remotes(&mut self, is_alive: impl Fn(u64) -> bool) {
+        self.remotes.retain(|remote| is_alive(remote.application));
+        if self.operations.at_host() != 0 && self.remote(self.host).is_none() {
+            self.operations.make_pending(!0);
         }
     }
 
-    /// The host that has this session's operations, if one has.
-    pub fn bound_to(&self) -> Option<usize> {
-        (self.active != 0 && self.journal.is_known() || self.may_go_on != 0).then_some(self.host)
-    }
-
-    /// From now on, the operations run at this host. Returns the twin in which they must be ended, if there is one.
-    pub fn move_to(&mut self, host: usize) -> Option<Twin> {
-        let left = self.bound_to().filter(|before| *before != host);
-        if left.is_some() {
-            self.leave_host();
-        }
-        self.host = host;
-        self.twin(left?)
-    }
-
-    /// The operations begin again with the next call, or cannot go on.
-    fn leave_host(&mut self) {
-        self.may_go_on = 0;
-        if self.journal.begin_again() && !self.is_confirmed || self.active == 0 {
-            return;
-        }
-        self.lost = Some(if self.is_confirmed { Error::UserNotLoggedIn } else { Error::DeviceError });
-        self.end_operations(!0);
-    }
-
-    /// Fails once, for the next call of an operation that could not go on.
-    pub fn goes_on(&mut self, function: Function) -> Result<()> {
-        let Some((_, step)) = function.step else { return Ok(()) };
-        self.lost.take().filter(|_| step != Step::Begins).map_or(Ok(()), Err)
-    }
-
-    pub fn end_operations(&mut self, which: CK_FLAGS) {
-        self.active &= !which;
-        if which & CKF_FIND_OBJECTS != 0 {
-            self.found = None;
-        }
-        if self.active == 0 {
-            (self.journal, self.is_confirmed, self.is_in_doubt) = (Journal::default(), false, false);
+    /// From now on, the operations run at this host.
+    pub fn move_to(&mut self, host: usize) {
+        if host != self.host {
+            let left = self.operations.make_pending(!0);
+            self.cancel_at_host(left);
+            self.host = host;
         }
     }
 
-    /// The operations that run, so that they can go on in another session. `None` if the calls were too long.
-    pub fn save(&self) -> Option<(CK_FLAGS, Journal)> {
-        let mut journal = self.journal.clone();
-        (journal.begin_again() && !self.is_confirmed && self.active != 0).then_some((self.active, journal))
+    /// Ends operations without a response from the host.
+    pub fn end_operations(&mut self, operations: OperationSet) {
+        let left = self.operations.end(operations);
+        self.cancel_at_host(left);
     }
 
-    /// Goes on with what another session saved. `is_known`: the service does, too.
-    pub fn restore(&mut self, (active, mut journal): (CK_FLAGS, Journal), is_known: bool) {
-        if is_known {
-            journal.is_all_sent();
-        }
-        (self.active, self.journal, self.gives_way) = (active, journal, true);
-        (self.is_in_doubt, self.is_used, self.lost) = (true, true, None);
+    /// Replaces the operations by pending ones. Returns the earlier ones, now pending too.
+    pub fn replace_operations(&mut self, pending: Operations) -> Operations {
+        let left = self.operations.make_pending(!0);
+        self.cancel_at_host(left);
+        std::mem::replace(&mut self.operations, pending)
     }
 
-    /// Called before each call: it may end what was restored.
-    pub fn hear_of(&mut self, function: Function) {
-        if let Some((operation, step)) = function.step.filter(|_| self.gives_way) {
-            self.gives_way = false;
-            if step == Step::Begins && operation & self.active != 0 {
-                self.end_operations(!0);
-            }
+    pub fn cancel_at_host(&mut self, operations: OperationSet) {
+        if operations != 0
+            && let Some(remote) = self.remote(self.host)
+        {
+            remote.stale |= operations;
         }
     }
 
-    /// Whether the service has yet to hear of an operation with a key.
-    pub fn begins_with_key(&self) -> bool {
-        self.active & !CKF_DIGEST != 0 && !self.journal.is_known()
-    }
-
-    /// Whether another session may take the one at the service: nothing is left in that.
-    pub fn is_clean(&self) -> bool {
-        !self.is_used && (self.active == 0 || !self.journal.is_known())
-    }
-
-    /// Follows what a call returned.
-    pub fn follow(
-        &mut self,
-        (name, function): (&str, Function),
-        words: &[u64],
-        message: &[u8],
-        (code, answer): (CK_RV, u64),
-    ) {
-        let ended = match function.step {
-            _ if code == CKR_BUFFER_TOO_SMALL => 0,
-            // Without a mechanism, it ends the operation.
-            Some((operation, Step::Begins)) if code == CKR_OK && words.get(1) == Some(&0) => operation,
-            Some((operation, Step::Begins | Step::Continues)) if code == CKR_OK => {
-                self.active |= operation;
-                self.journal.add(message, Some(answer));
-                0
-            }
-            // The standard ends an operation with its first error.
-            Some((operation, Step::Continues)) => operation,
-            Some((operation, Step::Ends)) if code != CKR_OK || !asks_length(name, words) => operation,
-            _ => 0,
-        };
-        if ended != 0 {
-            self.end_operations(ended | RESTORED);
-            // The others go on after what ended this one.
-            match self.active {
-                0 => {}
-                _ if code == CKR_OK => self.journal.add(message, Some(answer)),
-                _ => self.journal.lose(),
-            }
-        }
-        match name {
-            "C_Login" | "C_LoginUser" if code == CKR_OK && words.get(1) == Some(&CKU_CONTEXT_SPECIFIC) => {
-                self.is_confirmed = true;
-            }
-            "C_SessionCancel" if code == CKR_OK => {
-                let cancelled = words.get(1).copied().unwrap_or(!0);
-                self.may_go_on &= !cancelled;
-                self.end_operations(cancelled);
-                if self.active != 0 {
-                    self.journal.add(message, Some(answer));
-                }
-            }
-            "C_SetOperationState" if code == CKR_OK => {
-                self.active = RESTORED;
-                self.journal.lose();
-            }
-            _ => self.is_used |= function.makes && code == CKR_OK,
-        }
-        let has_failed = code != CKR_OK && code != CKR_BUFFER_TOO_SMALL;
-        match function.step {
-            Some((operation, _)) if has_failed => self.may_go_on |= operation,
-            _ => self.may_go_on &= !ended,
-        }
-        if has_failed {
-            self.last = None;
-            // Of two operations, the error may have ended one.
-            self.is_used |= function.step.is_some();
-        }
-    }
-
-    /// Remembers a beginning that went well.
-    pub fn began(&mut self, beginning: Option<Beginning>) {
-        self.last = beginning;
+    /// Whether another session may take over its remote sessions, if it has no objects.
+    fn is_reusable(&self) -> bool {
+        let has_stale_operations = self.remotes.iter().any(|remote| remote.stale & !CKF_FIND_OBJECTS != 0);
+        let is_in_call = Arc::strong_count(&self.calls) > 1;
+        self.operations.at_host() == 0 && !has_stale_operations && !self.has_unknown_objects && !is_in_call
     }
 }
 
-/// Forgets what is known of all sessions, if a call may have changed what keys may do.
-pub fn doubt(function: Function, sessions: &mut Sessions) {
-    if !function.is_harmless {
-        sessions.values_mut().for_each(|session| (session.last, session.is_in_doubt) = (None, true));
+impl State {
+    pub(crate) fn session(&mut self, number: u64) -> Result<&mut Session> {
+        self.sessions.get_mut(&number).ok_or(Error::SessionHandleInvalid)
+    }
+
+    fn add_session(&mut self, number: u64, flags: CK_FLAGS, remote: Option<RemoteSession>) -> Result<()> {
+        if self.user_type() == Some(CKU_SO) && flags & CKF_RW_SESSION == 0 {
+            return Err(Error::SessionReadWriteSoExists);
+        }
+        self.sessions.insert(number, Session::new(flags, remote));
+        Ok(())
+    }
+}
+
+impl Slot {
+    /// C_OpenSession. The service is asked only about the first session with these flags.
+    ///
+    /// Once a service has answered, this succeeds without one, and the next call waits for it. libp11 opens a session in each
+    /// new worker, and hangs forever if that fails.
+    pub fn open_session(&self, number: u64, flags: CK_FLAGS) -> Result<()> {
+        {
+            let mut state = locked(&self.state);
+            if state.login.is_some() || state.sessions.values().any(|session| session.flags == flags) {
+                return state.add_session(number, flags, None);
+            }
+        }
+        // Held until the session is added, so that the end of the last one does not close its remote session.
+        let _recovery = locked(&self.recovery);
+        let mut failures = 0;
+        let remote = loop {
+            match self.open_remote(flags, self.hosts.preferred()) {
+                Ok(remote) => break Some(remote),
+                Err(Missed::Refused(error)) => return Err(error),
+                Err(_) if self.hosts.was_there() => break None,
+                Err(_) if failures + 1 < self.hosts.count() => failures += 1,
+                Err(Missed::Absent(error) | Missed::Cut(error)) => return Err(error),
+                Err(Missed::Ended) => return Err(Error::DeviceRemoved),
+            }
+        };
+        let added = locked(&self.state).add_session(number, flags, remote);
+        added.inspect_err(|_| remote.into_iter().for_each(|remote| self.close_remote(remote)))
+    }
+
+    /// C_CloseSession.
+    pub fn close_session(&self, number: u64) -> Result<()> {
+        let takes_keys_from_others = {
+            let state = &mut *locked(&self.state);
+            let is_last = state.sessions.len() == 1;
+            let has_objects = state.objects.has_of_session(number);
+            let session = state.session(number)?;
+            // What is deferred in this session itself need not be sent.
+            session.end_operations(!session.operations.at_host());
+            has_objects && !is_last
+        };
+        if takes_keys_from_others {
+            self.send_deferred();
+        }
+        let mut recovery = None;
+        let mut state = loop {
+            let mut state = locked(&self.state);
+            state.session(number)?;
+            if state.sessions.len() > 1 {
+                break state;
+            }
+            if recovery.is_some() {
+                self.end_all_sessions(state);
+                return Ok(());
+            }
+            drop(state);
+            recovery = Some(locked(&self.recovery));
+        };
+        let session = state.sessions.remove(&number).ok_or(Error::SessionHandleInvalid)?;
+        if state.objects.remove_of_session(number) || session.has_unknown_objects {
+            state.generation += 1;
+        } else if session.is_reusable() && state.spare.len() < MAX_SPARE * self.hosts.count() {
+            state.spare.extend(session.remotes.iter().map(|remote| (session.flags, *remote)));
+            return Ok(());
+        }
+        drop(state);
+        session.remotes.iter().for_each(|remote| self.close_remote(*remote));
+        // Another thread may have used one of its keys until now.
+        locked(&self.state).generation += 1;
+        Ok(())
+    }
+
+    /// Closes a session at a service. If that fails, its application has ended.
+    pub(crate) fn close_remote(&self, remote: RemoteSession) {
+        let close = request(Function::C_CloseSession, vec![remote.handle], 0);
+        let _ = self.ask(To::Application(remote.application), &close);
+    }
+
+    /// C_CloseAllSessions.
+    pub fn close_all_sessions(&self) {
+        let _recovery = locked(&self.recovery);
+        self.end_all_sessions(locked(&self.state));
+    }
+
+    /// Ends all sessions, and the login with them. The caller holds `recovery`, so that no remote session is opened meanwhile.
+    fn end_all_sessions(&self, mut state: std::sync::MutexGuard<'_, State>) {
+        state.clear_sessions();
+        drop(state);
+        let close = request(Function::C_CloseAllSessions, vec![self.config.theirs], 0);
+        for service in self.hosts.services() {
+            if let Some(application) = service.present() {
+                let _ = self.ask(To::Application(application), &close);
+            }
+            service.forget_login();
+        }
+    }
+
+    /// C_GetSessionInfo.
+    pub fn session_info(&self, number: u64) -> Result<SessionInfo> {
+        let mut state = locked(&self.state);
+        let flags = state.session(number)?.flags;
+        let state = match (state.user_type(), flags & CKF_RW_SESSION != 0) {
+            (None, false) => CKS_RO_PUBLIC_SESSION,
+            (None, true) => CKS_RW_PUBLIC_SESSION,
+            (Some(CKU_SO), _) => CKS_RW_SO_FUNCTIONS,
+            (Some(_), false) => CKS_RO_USER_FUNCTIONS,
+            (Some(_), true) => CKS_RW_USER_FUNCTIONS,
+        };
+        Ok(SessionInfo { state, flags: flags & (CKF_SERIAL_SESSION | CKF_RW_SESSION) })
+    }
+
+    /// How many sessions the program has, and how many of them may write.
+    pub fn session_counts(&self) -> (usize, usize) {
+        let state = locked(&self.state);
+        let can_write = state.sessions.values().filter(|session| session.flags & CKF_RW_SESSION != 0);
+        (state.sessions.len(), can_write.count())
     }
 }

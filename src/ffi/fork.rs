@@ -1,7 +1,4 @@
-//! Registers the library's fork handlers with the system, and its resolver timeout with the client, once for the process.
-
-#[path = "resolver.rs"]
-mod resolver;
+//! Registers the library's fork handlers with the system, once for the process.
 
 use super::answer;
 use crate::descriptors::Descriptor;
@@ -52,7 +49,6 @@ fn close(inherited: &Descriptor) {
 pub fn register() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
-        strongroom_client::resolver::set_short_timeout(resolver::with_short_timeout);
         // SAFETY: the handlers are functions of this library, which stays in memory for good.
         let code = unsafe { libc::pthread_atfork(Some(prepare), Some(parent), Some(child)) };
         if code != 0 {

@@ -17,6 +17,8 @@ mod objects;
 mod operations;
 mod params;
 pub mod remote;
+#[cfg(target_env = "gnu")]
+mod resolver;
 mod sessions;
 mod signals;
 mod tables;
@@ -79,7 +81,10 @@ fn call(
             return Err(Error::HostMemory);
         }
         match (work(library), session) {
-            (Err(_), Some(session)) if !library.has_session(session) => Err(Error::SessionHandleInvalid),
+            // A dry run for a slot at a service has no session, and tells what is wrong with the arguments.
+            (Err(_), Some(session)) if !library.has_session(session) && !remote::is_recording() => {
+                Err(Error::SessionHandleInvalid)
+            }
             (result, _) => result,
         }
     })
@@ -161,7 +166,7 @@ macro_rules! c_function {
                     }
                 }
                 let arguments = [$($crate::ffi::remote::Word::argument($argument, stringify!($argument))),*];
-                if let Some(code) = $crate::ffi::remote::called(stringify!($name), &arguments, &again) {
+                if let Some(code) = $crate::ffi::remote::called(strongroom_client::function::Function::$name, &arguments, &again) {
                     return code;
                 }
             }

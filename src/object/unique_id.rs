@@ -32,6 +32,11 @@ impl Object {
         }
     }
 
+    /// The id of a session object, as [`Object::set_unique_id`] takes it.
+    pub fn id_in_memory(&self) -> Option<[u8; 16]> {
+        self.id_in_memory
+    }
+
     /// The text; empty for an object that has no id yet.
     pub fn unique_id(&self) -> Cow<'_, [u8]> {
         match (self.get(CKA_UNIQUE_ID), &self.id_in_memory) {

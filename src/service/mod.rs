@@ -9,6 +9,8 @@ mod native;
 mod numbers;
 pub mod p11_kit;
 mod peer;
+mod reasons;
+mod requests;
 mod server;
 mod share;
 

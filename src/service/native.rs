@@ -3,13 +3,12 @@
 
 use super::callers::{Account, Caller};
 use super::clients::Admitted;
+use super::requests::Executor;
 use crate::crypto::guarded::heap;
 use crate::crypto::random;
 use crate::error::{Error, Result};
-use crate::ffi::remote::answer;
 use crate::session::application::{Application, Host};
-use crate::token::{Token, marks, numbered};
-use cryptoki_sys::{CK_RV, CKR_OK};
+use crate::token::marks;
 use parking_lot::Mutex;
 use std::collections::{HashMap, VecDeque};
 use std::io::{self, ErrorKind, Read, Write};
@@ -18,9 +17,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use strongroom_client::incoming::{Incoming, KEPT};
-use strongroom_client::protocol::{
-    self, CATCH_UP, CHANGED, KEEP_LOGIN, LOG_IN_AGAIN, Request, VERSION, Writer,
-};
+use strongroom_client::protocol::{self, CHANGED, Request, VERSION, Writer};
 use strongroom_client::stream::Stream;
 use subtle::ConstantTimeEq;
 
@@ -102,101 +99,51 @@ impl Applications {
             self.find(host, client.caller(), &name).map_err(|error| io::Error::other(error.name()))?;
         stream.write_all(&[&[VERSION][..], &joined.name].concat())?;
         client.is_answered_by(joined.application.library());
-        let mut line = Line { application: &joined.application, client, kept: Vec::new(), has_login: false };
-        let ended = line.answer(stream, most);
-        let kept = line.kept;
+        let mut executor = Executor::new(&joined.application, client);
+        let ended = answer_all(stream, &mut executor, client, most);
         match joined.application.library().logged_in_users().is_empty() {
-            // It logged out, and no child of it has this connection.
-            true => forget(kept),
-            // It comes back to the next service, or it closed all its descriptors. Or it was killed.
-            false if !client.is_sent_away() => self.leave(kept),
-            false => {}
+            // The service ends. Whoever still holds this connection, such as a forked child, comes back to the next one.
+            _ if client.is_sent_away() => {}
+            // The program logged out, and no child of it has this connection.
+            true => forget(executor.kept),
+            // It closed all its descriptors, or was killed.
+            false => self.leave(executor.kept),
         }
         ended
     }
 }
 
-/// The client at one connection.
-struct Line<'a> {
-    application: &'a Application<'static>,
-    client: &'a Admitted<'a>,
-    /// The files of the logins that are kept for it.
-    kept: Vec<PathBuf>,
-    /// The last call logged in, or gave a new password.
-    has_login: bool,
-}
-
-impl Line<'_> {
-    /// Answers calls until the client hangs up.
-    fn answer(&mut self, stream: &mut Stream, most: usize) -> io::Result<()> {
-        let (mut incoming, mut answers) = (Incoming::new(heap::room_for), Writer::default());
-        while let Some(message) = incoming.message(&mut *stream, most)? {
-            answers.begin();
-            let (done, changed) = marks::of_changes(|| {
-                let request = message.and_then(Request::read)?;
-                let _turn = self.client.share().turn();
-                Ok((request.name, self.carry_out(&request, &mut answers)?))
-            });
-            let (name, code) = match done {
-                Ok(done) => done,
-                Err(Error::HostMemory) => ("", answers.refuse(Error::HostMemory)),
-                Err(_) => {
-                    return Err(io::Error::new(ErrorKind::InvalidData, "a request that makes no sense"));
-                }
-            };
-            self.has_login =
-                code == CKR_OK && ["C_Login", "C_LoginUser", "C_SetPIN", "C_InitPIN"].contains(&name);
-            self.client.counts().answered(name, code);
-            answers.end();
-            if !changed.is_empty() && self.client.caller().enrolled.is_some() {
-                answers.put_before_last(&[&CHANGED[..], &changed].concat());
-            }
-            incoming.forget();
-            // A client that sent two calls together waits for both answers, and is woken up once.
-            if !incoming.has_message() || answers.written().len() > KEPT {
-                stream.write_all(answers.written())?;
-                answers.clear();
-            }
-        }
-        Ok(())
-    }
-
-    fn carry_out(&mut self, request: &Request<'_>, answers: &mut Writer) -> Result<CK_RV> {
-        let library = self.application.library();
-        let word = |place: usize| request.words.get(place).copied().unwrap_or_default();
-        let given = request.first_content().unwrap_or_default();
-        let client = self.client.caller().enrolled.as_ref().map(|enrolled| &enrolled.client);
-        let result = match request.name {
-            KEEP_LOGIN if !self.has_login => Err(Error::UserNotLoggedIn),
-            KEEP_LOGIN => library.keep_login(word(0), |token, login| match client {
-                Some(client) => token.ticket(login, client).map(Some),
-                None => {
-                    let (secret, file) = token.keep_login(login)?;
-                    self.kept.push(file);
-                    Ok(Some(secret))
-                }
-            }),
-            LOG_IN_AGAIN => {
-                let most = self.client.login_time();
-                let prove = |token: &Token| match client {
-                    Some(client) => token.log_in_by_ticket(given, client, most),
-                    None => token.log_in_again(given, most),
-                };
-                library.log_in_again(word(0), word(1), prove).map(|()| None)
-            }
-            CATCH_UP => library.token(word(0)).and_then(|token| token.catch_up(given)).map(|()| None),
-            _ => return numbered::carry_out(request, || self.application.run(|| answer(request, answers))),
+/// Answers requests until the client hangs up.
+fn answer_all(
+    stream: &mut Stream,
+    executor: &mut Executor<'_>,
+    client: &Admitted<'_>,
+    most: usize,
+) -> io::Result<()> {
+    let (mut incoming, mut responses) = (Incoming::new(heap::room_for), Writer::default());
+    while let Some(message) = incoming.message(&mut *stream, most)? {
+        responses.begin();
+        let (done, changed) = marks::of_changes(|| {
+            let request = message.and_then(Request::read)?;
+            let _turn = client.share().turn();
+            Ok((request.name, executor.execute(&request, &mut responses)?))
+        });
+        let (name, code) = match done {
+            Ok(done) => done,
+            Err(Error::HostMemory) => ("", responses.refuse(Error::HostMemory)),
+            Err(_) => return Err(io::Error::new(ErrorKind::InvalidData, "a request that makes no sense")),
         };
-        let result = match result {
-            Ok(result) => result,
-            Err(error) => return Ok(answers.refuse(error)),
-        };
-        answers.word(CKR_OK);
-        answers.count(result.iter().count());
-        if let Some(secret) = result {
-            answers.word(0);
-            answers.bytes(&secret);
+        client.counts().answered(name, code);
+        responses.end();
+        if !changed.is_empty() && client.caller().enrolled.is_some() {
+            responses.put_before_last(&[&CHANGED[..], &changed].concat());
         }
-        Ok(CKR_OK)
+        incoming.forget();
+        // A client that sent two requests together waits for both responses, and is woken up once.
+        if !incoming.has_message() || responses.written().len() > KEPT {
+            stream.write_all(responses.written())?;
+            responses.clear();
+        }
     }
+    Ok(())
 }

@@ -7,8 +7,8 @@ use crate::error::{Error, Result};
 use crate::mechanism::import;
 use crate::object::template::{Draft, Origin};
 use crate::object::{AttributeType, Template, Value};
-use crate::token::Handle;
 use crate::token::policy::{self, attacks};
+use crate::token::{Handle, Sealed};
 
 impl Library {
     pub fn create_object(&self, session: u64, template: Template) -> Result<Handle> {
@@ -71,6 +71,25 @@ impl Library {
         let session = self.session(session)?;
         let login = session.slot.login.read().clone();
         session.slot.token.modify(session.access(&login), object, template)
+    }
+
+    /// A session object for a service's client with this scope: [`crate::token::Token::seal_object`].
+    pub fn seal_object(&self, session: u64, scope: &[u8], object: Handle) -> Result<Option<Sealed>> {
+        let session = self.session(session)?;
+        let login = session.slot.login.read().clone();
+        session.slot.token.seal_object(session.access(&login), scope, object)
+    }
+
+    pub fn private_session_objects(&self, session: u64) -> Result<Vec<Handle>> {
+        Ok(self.session(session)?.slot.token.private_session_objects())
+    }
+
+    /// Restores what [`Library::seal_object`] made, as an object of this session.
+    pub fn restore_object(&self, session: u64, scope: &[u8], object: Handle, sealed: &[u8]) -> Result<()> {
+        let session = self.session(session)?;
+        let login = session.slot.login.read().clone();
+        session
+            .store(&login, [], |access, []| session.slot.token.restore_object(access, scope, object, sealed))
     }
 
     pub fn find_init(&self, session: u64, template: Template) -> Result<()> {

@@ -5,7 +5,7 @@ use super::Purpose;
 use super::key_check::{key_use, look_up, needs};
 use super::library::Library;
 use super::parameter;
-use super::running::{KeyCheck, Messages, NO_KEY, Operation, Origin, Output, Recent, Work};
+use super::running::{KeyCheck, Messages, NO_KEY, Operation, Origin, Output, Recent, Work, flag};
 use crate::crypto::guarded::heap;
 use crate::crypto::{Direction, Secret, random};
 use crate::error::{Error, Result};
@@ -15,6 +15,8 @@ use cryptoki_sys::*;
 use std::mem::take;
 use std::sync::Arc;
 use std::time::Instant;
+use strongroom_client::function::VERIFY_SIGNATURE;
+use strongroom_client::response::OperationStatus;
 
 /// Starts the work of a mechanism for a purpose. `MechanismInvalid` if the mechanism's row has no function for it.
 fn begin(purpose: Purpose, mechanism: &Mechanism, params: Params, key: Arc<Key>) -> Result<Work> {
@@ -202,29 +204,18 @@ impl Library {
     /// C_SessionCancel: ends the operations named by CKF_ flags.
     pub fn cancel(&self, session: u64, flags: u64) -> Result<()> {
         let mut state = self.state(session)?;
-        let named = [
-            (CKF_ENCRYPT, Purpose::Encrypt),
-            (CKF_DECRYPT, Purpose::Decrypt),
-            (CKF_DIGEST, Purpose::Digest),
-            (CKF_SIGN, Purpose::Sign),
-            (CKF_VERIFY, Purpose::Verify),
-            (CKF_VERIFY, Purpose::VerifySignature),
-            (CKF_SIGN_RECOVER, Purpose::SignRecover),
-            (CKF_VERIFY_RECOVER, Purpose::VerifyRecover),
-            (CKF_MESSAGE_ENCRYPT, Purpose::MessageEncrypt),
-            (CKF_MESSAGE_DECRYPT, Purpose::MessageDecrypt),
-            (CKF_MESSAGE_SIGN, Purpose::MessageSign),
-            (CKF_MESSAGE_VERIFY, Purpose::MessageVerify),
-        ];
-        for (flag, purpose) in named {
-            if flags & flag != 0 {
-                state.operations.end(purpose);
-            }
-        }
+        let flags =
+            if flags & CKF_VERIFY != 0 { flags | VERIFY_SIGNATURE } else { flags & !VERIFY_SIGNATURE };
+        state.operations.drop_if(|operation| flags & flag(operation.origin.purpose) != 0);
         if flags & CKF_FIND_OBJECTS != 0 {
             state.search = None;
         }
         Ok(())
+    }
+
+    /// The operations of a session, as a service reports them to its client. A session that is closed has none.
+    pub fn operation_status(&self, session: u64) -> OperationStatus {
+        self.state(session).map(|mut state| state.operations.status()).unwrap_or_default()
     }
 
     /// Runs one step of an operation: [`Operations::step`].

@@ -9,8 +9,11 @@ use crate::crypto::resumable::Resumable;
 use crate::error::{Error, Result};
 use crate::mechanism::{Key, Mechanism, Params, Transform, Verifier};
 use crate::token::{Handle, Token};
+use cryptoki_sys::*;
 use std::sync::Arc;
 use std::time::Instant;
+use strongroom_client::function::{OperationSet, VERIFY_SIGNATURE};
+use strongroom_client::response::OperationStatus;
 
 /// Where a result goes: the caller's buffer, or nowhere for a length query. `length` is set on Ok and on
 /// `BufferTooSmall`, to the bytes written or needed.
@@ -264,6 +267,24 @@ pub(super) struct Operations {
     last: Option<Last>,
 }
 
+/// The flag that names the operation of a purpose in C_SessionCancel and in a service's responses.
+pub(super) fn flag(purpose: Purpose) -> OperationSet {
+    match purpose {
+        Purpose::Encrypt => CKF_ENCRYPT,
+        Purpose::Decrypt => CKF_DECRYPT,
+        Purpose::Digest => CKF_DIGEST,
+        Purpose::Sign => CKF_SIGN,
+        Purpose::Verify => CKF_VERIFY,
+        Purpose::VerifySignature => VERIFY_SIGNATURE,
+        Purpose::SignRecover => CKF_SIGN_RECOVER,
+        Purpose::VerifyRecover => CKF_VERIFY_RECOVER,
+        Purpose::MessageEncrypt => CKF_MESSAGE_ENCRYPT,
+        Purpose::MessageDecrypt => CKF_MESSAGE_DECRYPT,
+        Purpose::MessageSign => CKF_MESSAGE_SIGN,
+        Purpose::MessageVerify => CKF_MESSAGE_VERIFY,
+    }
+}
+
 /// How many purposes there are.
 const PURPOSES: usize = Purpose::VerifySignature as usize + 1;
 
@@ -330,7 +351,21 @@ impl Operations {
         self.places.iter_mut().flatten().filter(|operation| operation.runs())
     }
 
-    fn drop_if(&mut self, ends: impl Fn(&Operation) -> bool) {
+    pub fn status(&mut self) -> OperationStatus {
+        let mut status = OperationStatus::default();
+        for operation in self.all() {
+            let own = flag(operation.origin.purpose);
+            let only_if = |is_so: bool| if is_so { own } else { 0 };
+            status.active |= own;
+            status.private |= only_if(operation.private);
+            status.replaceable |= only_if(operation.phase == Phase::GivesWay);
+            status.awaiting_pin |= only_if(operation.awaits_login > 0);
+            status.in_message |= only_if(operation.origin.purpose.is_over_messages() && operation.uses_key());
+        }
+        status
+    }
+
+    pub fn drop_if(&mut self, ends: impl Fn(&Operation) -> bool) {
         self.places
             .iter_mut()
             .filter(|place| place.as_ref().is_some_and(&ends))

@@ -67,7 +67,7 @@ impl Session {
 
     /// Stores what a call made that began with the login `began`. `UserNotLoggedIn` if that login ended meanwhile:
     /// private objects would outlive the logout. `SessionHandleInvalid` if the session was closed meanwhile.
-    fn store<T: AsRef<[Object]>, U>(
+    pub fn store<T: AsRef<[Object]>, U>(
         &self,
         began: &Option<Arc<Login>>,
         objects: T,

@@ -5,14 +5,15 @@ use crate::model::{Model, Operation};
 use crate::step::{Outcome, Step};
 
 /// Each row's identifier, and how the test deals with it.
-pub const ROWS: [(&str, &str); 10] = [
+pub const ROWS: [(&str, &str); 11] = [
     ("handles", "sessions and objects are compared by their names"),
     ("late-error", "not produced: no other process changes a key"),
     (LONG_OPERATION, "tolerated by `tolerance`; the token never chooses an IV here"),
     (REAUTHENTICATION, "tolerated by `tolerance`"),
     (LOST_KEY, "tolerated by `tolerance`, and for `orphaned_copy`"),
+    ("cluster-order", "not produced: both hosts serve one token file"),
     ("nonce-limits", "not produced: no IV is zero, and no limit is reached"),
-    ("interrupted-pin", "not produced: no call with a PIN runs during a restart"),
+    ("interrupted-call", "not produced: no such call runs during a restart"),
     ("init-token", "not produced: C_InitToken is not called"),
     ("request-size", "not produced: no request comes near the limit"),
     ("outage", "not produced: a service is always back within seconds"),
@@ -43,12 +44,16 @@ pub fn tolerance(model: &Model, step: &Step, local: &Outcome, remote: &Outcome) 
     }
     let (local, remote) = (local.code(), remote.code());
     if step.function() == "C_SetOperationState" {
-        return restoring(model, step, remote).filter(|_| local == "CKR_OK");
+        // A lost key or state is noticed before the keys that the call names are checked.
+        let is_valid_state =
+            ["CKR_OK", "CKR_KEY_NEEDED", "CKR_KEY_NOT_NEEDED", "CKR_KEY_CHANGED"].contains(&local);
+        return restoring(model, step, remote).filter(|_| is_valid_state);
     }
     let is_context_login = step.get("user") == "context";
     let is_saving = step.function() == "C_GetOperationState";
-    // Only `lost-key` covers an operation that has ended in the local slot, too: by a logout.
-    let has_ended_locally = local == "CKR_OPERATION_NOT_INITIALIZED" && !is_context_login;
+    if local == "CKR_OPERATION_NOT_INITIALIZED" && !is_context_login {
+        return None;
+    }
     // An operation that has ended does not block the next one, and cannot be saved.
     let shows_end = step.begins_operation() && (local, remote) == ("CKR_OPERATION_ACTIVE", "CKR_OK")
         || is_saving && remote == "CKR_OPERATION_NOT_INITIALIZED";
@@ -56,8 +61,7 @@ pub fn tolerance(model: &Model, step: &Step, local: &Outcome, remote: &Outcome) 
     let operations = model.sessions.get(step.get("session"))?.operations.iter();
     let concerned =
         operations.filter(|(purpose, _)| is_context_login || is_saving || purposes.contains(purpose));
-    let losses = concerned.flat_map(|(_, operation)| losses(operation));
-    let mut losses = losses.filter(|(row, _)| !has_ended_locally || *row == LOST_KEY);
+    let mut losses = concerned.flat_map(|(_, operation)| losses(operation));
     losses.find(|(_, codes)| shows_end || codes.contains(&remote)).map(|(row, _)| row)
 }
 

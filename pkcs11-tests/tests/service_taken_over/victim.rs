@@ -87,6 +87,9 @@ impl Victim {
         type Function = unsafe extern "C" fn(u64, u64, u64, u64, u64, u64, u64, u64, u64, u64) -> CK_RV;
         let mut all = [0; 10];
         all[..words.len()].copy_from_slice(words);
+        // Otherwise the library would restore the objects of earlier calls, and take the answer for that.
+        self.script.lock().expect("a script").answers.clear();
+        assert_eq!(call!(self.module, C_CloseAllSessions, 0), CKR_OK);
         all[0] = if OF_SLOTS.contains(&name) { 0 } else { self.module.session(RW).expect("a session") };
         self.script.lock().expect("a script").answers = [answer].into();
         let [a, b, c, d, e, f, g, h, i, j] = all;

@@ -3,6 +3,7 @@
 use super::Word;
 use crate::ffi::tables::{LIST_3_2, with_2_40, with_3_0, with_3_2};
 use cryptoki_sys::CK_RV;
+use strongroom_client::function::{Class, Function};
 
 /// A C function of any number of arguments.
 trait Callable {
@@ -39,23 +40,17 @@ callable! {
     A B C D E F G H I J;
 }
 
-/// The functions that concern the client's process, and not a token.
-const OWN: [&str; 5] =
-    ["C_Initialize", "C_Finalize", "C_GetFunctionList", "C_GetInterfaceList", "C_GetInterface"];
-
 macro_rules! by_name {
     ($($name:ident)*) => {
-        /// `None` if there is no such function, or it has another number of arguments.
+        /// `None` if it is no C function that a service executes, or has another number of arguments.
         ///
         /// # Safety
         /// This thread has a `space`, so that the words that are pointers lead into copies.
-        pub unsafe fn call(name: &str, words: &[u64]) -> Option<CK_RV> {
-            if OWN.contains(&name) {
-                return None;
-            }
-            match name {
+        pub unsafe fn call(function: Function, words: &[u64]) -> Option<CK_RV> {
+            match function {
+                _ if function.class() == Class::Process => None,
                 // SAFETY: passed on.
-                $(stringify!($name) => LIST_3_2.$name.and_then(|function| unsafe { function.call(words) }),)*
+                $(Function::$name => LIST_3_2.$name.and_then(|function| unsafe { function.call(words) }),)*
                 _ => None,
             }
         }

@@ -4,18 +4,18 @@ use super::record::{self, Region};
 use super::{Argument, results, space};
 use crate::config::RemoteSlot;
 use crate::crypto::guarded::heap;
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, quietly};
 use crate::ffi::{answer, intercept_calls};
 use cryptoki_sys::*;
 use std::cell::RefCell;
 use std::mem::ManuallyDrop;
-use std::ptr::{null_mut, with_exposed_provenance, with_exposed_provenance_mut};
+use std::ptr::{null_mut, with_exposed_provenance_mut};
 use std::sync::MutexGuard;
 use std::sync::atomic::{AtomicPtr, AtomicU64, Ordering};
-use strongroom_client::is_of_session;
+use strongroom_client::function::Function;
 use strongroom_client::protocol::Request;
-use strongroom_client::sessions::{self, Beginning};
 use strongroom_client::slot::{Call, Slot, State};
+use strongroom_client::{InitArguments, is_session_object};
 
 /// A session's handle here: the place of its slot from 1 in the highest byte, which no session of this process has, and a
 /// number of its own.
@@ -105,6 +105,8 @@ pub fn initialize(slots: Vec<RemoteSlot>) {
     CLIENT.store(null_mut(), Ordering::Release);
     if !slots.is_empty() {
         intercept_calls();
+        #[cfg(target_env = "gnu")]
+        strongroom_client::resolver::set_short_timeout(crate::ffi::resolver::with_short_timeout);
         install(Client::new(slots.into_iter()), null_mut());
     }
 }
@@ -133,7 +135,7 @@ pub fn presence(slot: u64) -> Option<CK_FLAGS> {
 /// Answers a call that concerns a slot at a service. `None` if it does not: the function's body must run.
 #[cold]
 #[inline(never)]
-pub fn called(name: &'static str, arguments: &[Argument], again: &dyn Fn() -> CK_RV) -> Option<CK_RV> {
+pub fn called(function: Function, arguments: &[Argument], again: &dyn Fn() -> CK_RV) -> Option<CK_RV> {
     if record::is_recording() || space::is_answering() {
         return None;
     }
@@ -145,12 +147,12 @@ pub fn called(name: &'static str, arguments: &[Argument], again: &dyn Fn() -> CK
             place => client.slots.get(place as usize - 1).map(|slot| (place, slot)),
         },
         // The slot is there, whether its service is or not.
-        "slotID" if name != "C_GetSlotInfo" => Some(client.slot(first.word)?),
+        "slotID" if function != Function::C_GetSlotInfo => Some(client.slot(first.word)?),
         _ => return None,
     };
     let mut code = CKR_OK;
-    let refused = answer(name, || {
-        code = call(slot.ok_or(Error::SessionHandleInvalid)?, name, arguments, again)?;
+    let refused = answer(function.name(), || {
+        code = call(slot.ok_or(Error::SessionHandleInvalid)?, function, arguments, again)?;
         Ok(())
     });
     Some(if refused == CKR_OK { code } else { refused })
@@ -159,29 +161,31 @@ pub fn called(name: &'static str, arguments: &[Argument], again: &dyn Fn() -> CK
 /// Makes a call for a slot whose token is at a service. `place`: where the slot is among those at services, from 1.
 fn call(
     (place, slot): (u64, &Slot),
-    name: &'static str,
+    function: Function,
     arguments: &[Argument],
     again: &dyn Fn() -> CK_RV,
 ) -> Result<CK_RV> {
     let session = (arguments[0].name == "hSession").then_some(arguments[0].word);
-    if let Some(answered) = here((place, slot), name, arguments) {
+    if let Some(answered) = here((place, slot), function, arguments) {
         return answered.map(|()| CKR_OK);
     }
-    let mut regions = record::during(&|| {
-        again();
-    });
+    // The service reports the same errors, with their reasons.
+    let (dry_run, mut regions) = record::during(|| quietly(again));
     let rooms = arguments.iter().filter(|argument| argument.room > 0 && argument.word != 0);
     regions.extend(rooms.map(|one| Region { address: one.word, length: one.room, role: one.role() }));
-    let beginning = beginning(name, arguments, &regions);
     let words = arguments.iter().map(|argument| argument.word).collect();
     let memory = regions.iter().filter(|region| region.is_sent()).map(Region::given).collect();
-    let mut call = Call::new(Request::new(name, words, memory), session, beginning);
+    let mut call = Call::new(function, Request::new(function.name(), words, memory), session);
+    call.init = init_arguments(function, arguments, &regions);
     // The standard's names of handles begin with an h.
-    call.names_session_object =
-        arguments[1..].iter().any(|argument| argument.name.starts_with('h') && is_of_session(argument.word));
-    call.is_open = makes_open_object(name, arguments, &regions);
-    let code = slot.make(&mut call, &|answer| results::take(name, answer, &regions))?;
-    if name == "C_GetTokenInfo" && code == CKR_OK {
+    call.names_session_object = arguments[1..]
+        .iter()
+        .any(|argument| argument.name.starts_with('h') && is_session_object(argument.word));
+    // With valid arguments, the dry run ends when it looks for its session or slot.
+    call.argument_error = (!matches!(dry_run, CKR_OK | CKR_SESSION_HANDLE_INVALID | CKR_SLOT_ID_INVALID))
+        .then(|| Error::of(dry_run));
+    let code = slot.execute(&mut call, &mut |response| results::deliver(function, response, &regions))?;
+    if function == Function::C_GetTokenInfo && code == CKR_OK {
         let (all, can_write) = slot.session_counts();
         let info: *mut CK_TOKEN_INFO = with_exposed_provenance_mut(arguments[1].word as usize);
         // SAFETY: the caller's structure, which was just written.
@@ -194,30 +198,30 @@ fn call(
 }
 
 /// Answers a call about sessions and searches, which are this side's. `None`: the service must be asked.
-fn here((place, slot): (u64, &Slot), name: &str, arguments: &[Argument]) -> Option<Result<()>> {
+fn here((place, slot): (u64, &Slot), function: Function, arguments: &[Argument]) -> Option<Result<()>> {
     static LAST: AtomicU64 = AtomicU64::new(0);
     let word = |number: usize| arguments[number].word;
-    let answered = match name {
-        "C_OpenSession"
+    let answered = match function {
+        Function::C_OpenSession
             if word(4) != 0 && word(1) & CKF_SERIAL_SESSION != 0 && word(1) & CKF_ASYNC_SESSION == 0 =>
         {
             let own = place << SLOT_BITS | (LAST.fetch_add(1, Ordering::Relaxed) + 1);
             // SAFETY: the caller's place for the handle.
             slot.open_session(own, word(1)).map(|()| unsafe { put(word(4), own as CK_SESSION_HANDLE) })
         }
-        "C_CloseSession" => slot.close_session(word(0)),
-        "C_CloseAllSessions" => {
+        Function::C_CloseSession => slot.close_session(word(0)),
+        Function::C_CloseAllSessions => {
             slot.close_all_sessions();
             Ok(())
         }
-        "C_GetSessionInfo" if word(1) != 0 => slot.session_info(word(0)).map(|info| {
+        Function::C_GetSessionInfo if word(1) != 0 => slot.session_info(word(0)).map(|info| {
             let slot = slot.config.id as CK_SLOT_ID;
             let info =
                 CK_SESSION_INFO { slotID: slot, state: info.state, flags: info.flags, ulDeviceError: 0 };
             // SAFETY: the caller's structure.
             unsafe { put(word(1), info) };
         }),
-        "C_FindObjects" if word(1) != 0 && word(3) != 0 => {
+        Function::C_FindObjects if word(1) != 0 && word(3) != 0 => {
             slot.found(word(0), word(2) as usize).map(|found| {
                 for (place, handle) in (word(1)..).step_by(size_of::<CK_OBJECT_HANDLE>()).zip(&found) {
                     // SAFETY: the caller's list has room for as many as it asked for.
@@ -227,11 +231,11 @@ fn here((place, slot): (u64, &Slot), name: &str, arguments: &[Argument]) -> Opti
                 unsafe { put(word(3), found.len() as CK_ULONG) };
             })
         }
-        "C_FindObjects" if word(3) != 0 => slot.found_count(word(0), word(2) as usize).map(|count| {
+        Function::C_FindObjects if word(3) != 0 => slot.found_count(word(0), word(2) as usize).map(|count| {
             // SAFETY: the caller's place for the number.
             unsafe { put(word(3), count as CK_ULONG) };
         }),
-        "C_FindObjectsFinal" => slot.end_search(word(0)),
+        Function::C_FindObjectsFinal => slot.end_search(word(0)),
         _ => return None,
     };
     Some(answered)
@@ -247,46 +251,22 @@ unsafe fn put<T>(place: u64, value: T) {
     unsafe { place.write_unaligned(value) }
 }
 
-/// Whether a call makes an object without a secret, or copies one that is there.
-fn makes_open_object(name: &str, arguments: &[Argument], regions: &[Region]) -> bool {
-    if name != "C_CreateObject" {
-        return name == "C_CopyObject";
-    }
-    // What the function has just read can be read again, by the caller's promises.
-    let was_read = |address: u64, length: usize| {
-        let holds = |region: &&Region| region.is_read() && region.address <= address;
-        let ends = |region: &Region| region.address + region.length as u64;
-        regions.iter().filter(holds).any(|region| address + length as u64 <= ends(region))
-    };
-    let class = (0..arguments[2].word).find_map(|place| {
-        let attribute = arguments[1].word + place * size_of::<CK_ATTRIBUTE>() as u64;
-        if !was_read(attribute, size_of::<CK_ATTRIBUTE>()) {
-            return None;
-        }
-        // SAFETY: read before.
-        let attribute =
-            unsafe { with_exposed_provenance::<CK_ATTRIBUTE>(attribute as usize).read_unaligned() };
-        let value = attribute.pValue as u64;
-        let is_class = attribute.type_ == CKA_CLASS && was_read(value, size_of::<CK_OBJECT_CLASS>());
-        // SAFETY: read before.
-        is_class.then(|| unsafe { attribute.pValue.cast::<CK_OBJECT_CLASS>().read_unaligned() })
-    });
-    matches!(class, Some(CKO_PUBLIC_KEY | CKO_CERTIFICATE | CKO_DATA | CKO_DOMAIN_PARAMETERS))
-}
-
-/// A beginning that can be compared with the next one. `None` if the parameter has pointers, such as to an IV: then it is
-/// another one each time.
-fn beginning(name: &'static str, arguments: &[Argument], regions: &[Region]) -> Option<Beginning> {
-    let given = arguments.get(1).filter(|_| sessions::begins(name))?.word;
-    let read: Vec<&Region> = regions.iter().filter(|region| region.is_read()).collect();
-    let ([mechanism, rest @ ..], true) = (&read[..], given != 0) else { return None };
-    if mechanism.address != given || rest.len() > 1 {
+/// The arguments of an Init call that may be deferred the next time. `None` if its parameter has pointers, such as to an IV.
+fn init_arguments(function: Function, arguments: &[Argument], regions: &[Region]) -> Option<InitArguments> {
+    use Function::*;
+    if !matches!(function, C_EncryptInit | C_DecryptInit | C_SignInit | C_VerifyInit | C_DigestInit) {
         return None;
     }
-    let parameter = rest.first().and_then(|region| region.given().content).unwrap_or_default().to_vec();
-    let given: *const CK_MECHANISM = with_exposed_provenance(given as usize);
-    let mut words: Vec<u64> = arguments.iter().map(|argument| argument.word).collect();
-    // SAFETY: the function has just read the mechanism, by the caller's promises.
-    words[1] = unsafe { (&raw const (*given).mechanism).read_unaligned() };
-    Some(Beginning { name, words, parameter })
+    let address = arguments[1].word;
+    let mut read = regions.iter().filter(|region| region.is_read());
+    let (mechanism, parameter, None) = (read.next()?, read.next(), read.next()) else { return None };
+    if mechanism.address != address || regions.iter().any(Region::takes_results) {
+        return None;
+    }
+    // A parameter that follows its CK_MECHANISM in memory is part of the same region.
+    let (structure, adjacent) = mechanism.given().content?.split_at_checked(size_of::<CK_MECHANISM>())?;
+    let parameter = parameter.and_then(|region| region.given().content).unwrap_or_default();
+    let mechanism = CK_MECHANISM_TYPE::from_ne_bytes(*structure.first_chunk()?);
+    let key = arguments.get(2).map_or(CK_INVALID_HANDLE, |key| key.word);
+    Some(InitArguments { function, mechanism, parameter: [adjacent, parameter].concat(), key })
 }

@@ -77,13 +77,13 @@ pub fn is_recording() -> bool {
     calls_are_intercepted() && REGIONS.with_borrow(|regions| regions.is_some())
 }
 
-/// The memory that `work` reads and may write.
-pub fn during(work: &dyn Fn()) -> Vec<Region> {
+/// Runs `work`. Returns its result, and the memory that it reads and may write.
+pub fn during<T>(work: impl FnOnce() -> T) -> (T, Vec<Region>) {
     /// Few functions have more.
     const USUAL: usize = 8;
     REGIONS.with_borrow_mut(|regions| **regions = Some(Vec::with_capacity(USUAL)));
-    work();
-    REGIONS.with_borrow_mut(|regions| regions.take()).unwrap_or_default()
+    let result = work();
+    (result, REGIONS.with_borrow_mut(|regions| regions.take()).unwrap_or_default())
 }
 
 pub fn note(address: u64, length: usize, access: Access) {

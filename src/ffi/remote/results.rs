@@ -5,17 +5,13 @@ use super::record::{Items, Region, Role};
 use crate::error::{Error, Result};
 use cryptoki_sys::*;
 use std::ptr::{with_exposed_provenance, with_exposed_provenance_mut};
-use strongroom_client::protocol::Reader;
+use strongroom_client::function::Function;
+use strongroom_client::response::Response;
 
-/// Writes a call's results to their places, and returns its return value. `DataInvalid`, perhaps after some of them, for an
-/// answer that is more than that. With other memory of its clients, such as a pointer in a structure, a service could read
-/// and alter whatever it likes.
-pub fn take(name: &str, reply: &[u8], regions: &[Region]) -> Result<CK_RV> {
-    let mut reader = Reader(reply);
-    let code = reader.word()? as CK_RV;
-    let written = reader;
-    for one in pieces(written) {
-        let (address, bytes) = one?;
+/// Writes a call's results to their places. `DataInvalid`, perhaps after some of them, for a response that is more than that.
+/// With other memory of its clients, such as a pointer in a structure, a service could read and alter whatever it likes.
+pub fn deliver(function: Function, response: &Response<'_>, regions: &[Region]) -> Result<()> {
+    for (address, bytes) in response.output() {
         let end = address.checked_add(bytes.len() as u64).ok_or(Error::DataInvalid)?;
         let holds = |region: &Region| {
             region.address <= address && end <= region.address.saturating_add(region.length as u64)
@@ -27,46 +23,38 @@ pub fn take(name: &str, reply: &[u8], regions: &[Region]) -> Result<CK_RV> {
         unsafe { std::ptr::copy(bytes.as_ptr(), with_exposed_provenance_mut(address as usize), bytes.len()) };
     }
     let is_true = |region: &Region| match region.role {
-        Role::Whole => code != CKR_OK || has(written, region.address, region.length as u64),
-        Role::Count(items) => !is_read(name, code) || counts(written, code, region.address, items),
+        Role::Whole => response.code != CKR_OK || has(response, region.address, region.length as u64),
+        Role::Count(items) => !is_read(function, response.code) || counts(response, region.address, items),
         _ => true,
     };
-    if regions.iter().all(is_true) { Ok(code) } else { Err(Error::DataInvalid) }
+    if regions.iter().all(is_true) { Ok(()) } else { Err(Error::DataInvalid) }
 }
 
-/// What an answer writes, and where.
-fn pieces(mut reader: Reader<'_>) -> impl Iterator<Item = Result<(u64, &[u8])>> {
-    let count = reader.count();
-    let pieces = (0..*count.as_ref().unwrap_or(&0)).map(move |_| Ok((reader.word()?, reader.bytes()?)));
-    count.err().map(Err).into_iter().chain(pieces)
-}
-
-/// Whether an answer writes all of this memory. Services write it from its beginning on.
-fn has(written: Reader<'_>, start: u64, length: u64) -> bool {
-    let reached =
-        pieces(written).flatten().fold(start, |reached, (address, bytes)| match address <= reached {
-            true => reached.max(address + bytes.len() as u64),
-            false => reached,
-        });
+/// Whether a response writes all of this memory. Services write it from its beginning on.
+fn has(response: &Response<'_>, start: u64, length: u64) -> bool {
+    let reached = response.output().fold(start, |reached, (address, bytes)| match address <= reached {
+        true => reached.max(address + bytes.len() as u64),
+        false => reached,
+    });
     reached - start >= length
 }
 
 /// Whether programs read the results that come with this return value.
-fn is_read(name: &str, code: CK_RV) -> bool {
+fn is_read(function: Function, code: CK_RV) -> bool {
     // The other attributes are valid (§5.7.5).
     let partly = [CKR_ATTRIBUTE_SENSITIVE, CKR_ATTRIBUTE_TYPE_INVALID, CKR_BUFFER_TOO_SMALL];
-    code == CKR_OK || name == "C_GetAttributeValue" && partly.contains(&code)
+    code == CKR_OK || function == Function::C_GetAttributeValue && partly.contains(&code)
 }
 
 /// Whether the number that is now at `place` is true.
-fn counts(written: Reader<'_>, code: CK_RV, place: u64, items: Items) -> bool {
+fn counts(response: &Response<'_>, place: u64, items: Items) -> bool {
     // SAFETY: the caller's place for a number, which the function reads, too.
     let count = unsafe { with_exposed_provenance::<CK_ULONG>(place as usize).read_unaligned() };
-    if count == CK_UNAVAILABLE_INFORMATION && code != CKR_OK {
+    if count == CK_UNAVAILABLE_INFORMATION && response.code != CKR_OK {
         return true;
     }
     let length = (count as u64).checked_mul(items.size as u64);
-    count <= items.most && length.is_some_and(|length| has(written, items.address, length))
+    count <= items.most && length.is_some_and(|length| has(response, items.address, length))
 }
 
 #[cfg(test)]
@@ -94,12 +82,12 @@ mod tests {
         };
         let regions = [region(&mut structure, Role::Read), region(&mut result, Role::Result)];
         let (read, given) = (regions[0].address, regions[1].address);
-        let take = |answer: &[u8]| take("C_Sign", answer, &regions);
+        let take = |answer: &[u8]| deliver(Function::C_Sign, &Response::parse(answer)?, &regions);
         // A pointer in a structure that the function reads, and places beside the result.
         for (address, length) in [(read, 24), (read + 8, 8), (given - 1, 1), (given, 9), (u64::MAX, 2)] {
             assert_eq!(take(&answer(address, &vec![1; length])), Err(Error::DataInvalid));
         }
-        assert_eq!(take(&answer(given + 2, &[1, 1])), Ok(CKR_OK));
+        assert_eq!(take(&answer(given + 2, &[1, 1])), Ok(()));
         assert_eq!((structure, result), ([7; 24], [7, 7, 1, 1, 7, 7, 7, 7]));
     }
 }

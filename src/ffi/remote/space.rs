@@ -7,6 +7,7 @@ use crate::ffi::calls_are_intercepted;
 use cryptoki_sys::{CK_RV, CKR_FUNCTION_NOT_SUPPORTED};
 use std::cell::RefCell;
 use std::mem::ManuallyDrop;
+use strongroom_client::function::Function;
 use strongroom_client::protocol::{Given, Request, Writer};
 
 /// Memory that the client has at `address`. Its copy begins at `start` among the bytes of all.
@@ -89,13 +90,13 @@ pub fn is_answering() -> bool {
 
 /// Runs a client's call over copies of its memory, and writes and returns what it returned. `HostMemory` if there is no
 /// memory for the copies or for the results: then the function did not run.
-pub fn answer(request: &Request<'_>, answer: &mut Writer) -> Result<CK_RV> {
+pub fn answer(function: Function, request: &Request<'_>, answer: &mut Writer) -> Result<CK_RV> {
     let space = Space::new(&request.memory)?;
     let results = request.memory.iter().filter(|one| one.content.is_none());
     answer.reserve(results.map(|one| one.length).sum(), heap::room_for)?;
     SPACE.with_borrow_mut(|place| **place = Some(space));
     // SAFETY: this thread has a space.
-    let code = unsafe { by_name::call(request.name, &request.words) };
+    let code = unsafe { by_name::call(function, &request.words) };
     let space = SPACE.with_borrow_mut(|space| space.take()).unwrap_or_default();
     let code: CK_RV = code.unwrap_or(CKR_FUNCTION_NOT_SUPPORTED);
     answer.word(code as u64);

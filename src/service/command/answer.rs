@@ -5,6 +5,7 @@ use crate::crypto::guarded::heap;
 use crate::error::{Error, Result, with_reasons};
 use crate::service::callers::Caller;
 use crate::service::numbers::Counts;
+use crate::service::reasons::concerns_caller;
 use crate::service::share::Share;
 use crate::session::Library;
 use crate::session::application::Host;
@@ -59,7 +60,7 @@ fn answered(
         Ok(Ok(value)) => answer.fields(&[("value", &*value)]),
         Ok(Err(error)) => {
             let logged_in = || matches!(session.as_ref().map(Near::login), Some(Ok(Some(_))));
-            let reasons = if is_of_caller(error) && logged_in() { reasons } else { Vec::new() };
+            let reasons = if concerns_caller(error) && logged_in() { reasons } else { Vec::new() };
             answer.fields(&[("error", &error), ("reasons", &reasons)]);
         }
         Err(Fault::Unknown(name)) => answer.fields(&[("unknown", &name)]),
@@ -103,20 +104,4 @@ fn run(
     arguments.end()?;
     *session = Some(Near::new(library, slot, most / ROOM_FOR_OBJECT));
     Ok(library.token(slot).map(|_| Box::new(most) as Box<dyn Field>))
-}
-
-/// Tells if a user who is logged in may know the reasons for an error. The reasons for these errors are about what the user
-/// gave, and those for the others about the token's file.
-fn is_of_caller(error: Error) -> bool {
-    !matches!(
-        error,
-        Error::DeviceError
-            | Error::DeviceMemory
-            | Error::DeviceRemoved
-            | Error::FunctionFailed
-            | Error::GeneralError
-            | Error::HostMemory
-            | Error::TokenNotRecognized
-            | Error::TokenWriteProtected
-    )
 }

@@ -24,14 +24,12 @@ use crate::token::objects::handles::{BUILT_IN, Cached};
 use crate::token::objects::{profile, restrictions, rotation, sharing};
 use crate::token::policy::Operation;
 use crate::token::records::object::Opened;
+use crate::token::records::user_keys::OWN_DATA_KEY_LENGTH;
 use crate::token::{Access, Handle, TRIES, Token, policy};
 use cryptoki_sys::*;
 use std::cell::LazyCell;
 use std::cmp::Reverse;
 use std::collections::HashSet;
-
-/// The length of a data key that its holder encrypted. One that another user encrypted for the holder is longer.
-const OWN_DATA_KEY_LENGTH: usize = 60;
 
 /// The token objects that a search found, in their final order.
 struct Found {
@@ -319,11 +317,9 @@ fn try_push<T>(list: &mut Vec<T>, item: T) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::token::records::user_keys;
 
     #[test]
-    fn the_lengths_are_those_of_the_stored_values() {
-        assert!(user_keys::is_own_length(OWN_DATA_KEY_LENGTH));
+    fn a_timestamp_has_the_length_of_the_stored_ones() {
         assert_eq!(rotation::made_now().bytes().map(<[u8]>::len), Some(TIMESTAMP_LENGTH));
     }
 }

@@ -70,7 +70,7 @@ enum Naming {
 /// The bit that only lasting handles of records have. Counted handles are far below.
 const OF_RECORD: Handle = 1 << 62;
 /// The bit that only session objects have whose request had a number.
-const OF_REQUEST: Handle = 1 << 61;
+pub(super) const OF_REQUEST: Handle = 1 << 61;
 
 /// All handles of a token in this process.
 pub struct Index {

@@ -11,6 +11,7 @@ pub mod numbered;
 pub mod profile;
 pub mod restrictions;
 pub mod rotation;
+pub mod sealed;
 pub mod sharing;
 pub mod trusted;
 mod versions;

@@ -4,6 +4,7 @@
 use crate::crypto::Hash;
 use crate::store::Id;
 use crate::token::Handle;
+use crate::token::objects::handles::OF_REQUEST;
 use std::cell::Cell;
 use strongroom_client::protocol::{Number, Request};
 
@@ -13,13 +14,16 @@ thread_local! {
     static WAS_SENT_ELSEWHERE: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Carries out a request, which may have a number.
-pub fn carry_out<T>(request: &Request<'_>, work: impl FnOnce() -> T) -> T {
+/// Carries out a request, which may have a number. Also returns the handles that its new objects have if they are session objects.
+pub fn carry_out<T>(request: &Request<'_>, work: impl FnOnce() -> T) -> (T, Vec<Handle>) {
     REQUEST.set(request.number.map(|number| (number, 0)));
     WAS_SENT_ELSEWHERE.set(request.was_sent_elsewhere);
     let done = work();
-    REQUEST.set(None);
-    done
+    let made = REQUEST
+        .take()
+        .into_iter()
+        .flat_map(|(number, count)| (0..count).map(move |place| handle(number, place)));
+    (done, made.collect())
 }
 
 /// Whether this thread carries out a request with a number.
@@ -53,7 +57,10 @@ pub fn next_id(user: Id) -> Option<Id> {
 
 /// The handle of the next session object that the request makes.
 pub fn next_handle() -> Option<Handle> {
-    let (number, place) = next()?;
-    let (_, last) = number.split_last_chunk()?;
-    Some(u64::from_be_bytes(*last).wrapping_add(place.into()))
+    next().map(|(number, place)| handle(number, place))
+}
+
+fn handle(number: Number, place: u32) -> Handle {
+    let counter = u128::from_be_bytes(number) as u64;
+    (counter.wrapping_add(place.into()) % OF_REQUEST) | OF_REQUEST
 }

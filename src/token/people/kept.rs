@@ -26,7 +26,7 @@ use std::time::Duration;
 const HEAD: usize = 16 + 16 + 8;
 
 /// Names the time until the machine is restarted.
-fn boot() -> io::Result<[u8; 16]> {
+pub fn boot_id() -> io::Result<[u8; 16]> {
     let text = std::fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
     Id::named(text.trim().as_bytes()).map(|id| id.0).ok_or_else(|| ErrorKind::InvalidData.into())
 }
@@ -59,7 +59,7 @@ impl Token {
         let secret = Secret::random(32)?;
         let store = self.store()?;
         let written = || {
-            let head = [&boot()?[..], &login.user.0, &login.since.to_be_bytes()].concat();
+            let head = [&boot_id()?[..], &login.user.0, &login.since.to_be_bytes()].concat();
             let keys = login
                 .keys
                 .wrap(&key(&secret, &store, &head))
@@ -92,7 +92,7 @@ impl Token {
 
     /// Forgets the logins that were kept and are of no use any more, and those of this user.
     pub fn tidy_kept(&self, ended: Option<Id>) {
-        let Ok(boot) = boot() else { return };
+        let Ok(boot) = boot_id() else { return };
         for file in std::fs::read_dir(self.folder_of_logins()).into_iter().flatten().flatten() {
             let user = std::fs::read(file.path()).ok().and_then(|content| user(&content, &boot));
             if user.is_none() || user == ended {
@@ -111,7 +111,7 @@ impl Token {
             _ => Error::FunctionFailed.because(error),
         })?;
         let head = file.get(..HEAD).ok_or(Error::UserNotLoggedIn)?;
-        let boot = boot().map_err(|_| Error::UserNotLoggedIn)?;
+        let boot = boot_id().map_err(|_| Error::UserNotLoggedIn)?;
         let since = head.last_chunk().map_or(0, |since| u64::from_be_bytes(*since));
         let age = Duration::from_secs(now().saturating_sub(since));
         let is_late = most.is_some_and(|most| age >= most);

@@ -4,7 +4,7 @@
 mod clients;
 mod deletion;
 pub mod enrolment;
-mod kept;
+pub mod kept;
 pub mod new_keys;
 mod officers;
 mod passwords;

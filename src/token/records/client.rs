@@ -53,6 +53,11 @@ fn term(proof: &[u8]) -> Term {
 }
 
 impl Client {
+    /// The secret that its tickets and sealed session objects are bound to. Only hosts have it.
+    pub fn secret(&self) -> &[u8] {
+        &self.tickets
+    }
+
     fn load(records: &impl ReadRecords, id: Id) -> Result<Option<Client>> {
         let Some(record) = records.load(Kind::Object, id)? else { return Ok(None) };
         let fields =

@@ -22,19 +22,14 @@ const SHARED: &[u8] = b"strongroom shared data key";
 const FOR_RESET: &[u8] = b"strongroom user keys for reset";
 const EARLIER: &[u8] = b"strongroom earlier user keys";
 /// Bytes of a data key under U. A longer one is an HPKE ciphertext.
-const OWN: usize = NONCE + 32 + TAG;
+pub const OWN_DATA_KEY_LENGTH: usize = NONCE + 32 + TAG;
 /// Bytes of user keys under a reset key. Longer ones are an HPKE ciphertext.
 const UNDER_RESET: usize = NONCE + 64 + TAG;
 
 /// Whether a data key was encrypted by the user who has it. Anybody can encrypt one *for* a user, who then was given the
 /// object, or shares it.
 pub fn is_own(wrapped: &[u8]) -> bool {
-    is_own_length(wrapped.len())
-}
-
-/// The same, from the length alone.
-pub fn is_own_length(length: usize) -> bool {
-    length == OWN
+    wrapped.len() == OWN_DATA_KEY_LENGTH
 }
 
 /// Whether a user's keys for a reset were encrypted with the reset key itself. Anybody can encrypt some for its public

@@ -1,0 +1,211 @@
+//! Session objects survive a restart, a failover and a fork, as sealed copies that the client keeps. `remote_equivalence`
+//! compares them with those of a local token. These tests are about what a client can do with such a copy.
+
+use cryptoki_sys::*;
+use pkcs11_tests::keys::{SUSPENDED, bytes, no, number, set, yes};
+use pkcs11_tests::native::{self, Call, GREETING, passing, results, stand_in};
+use pkcs11_tests::network::{Host, answer, enroll, program, soon};
+use pkcs11_tests::params::mechanism;
+use pkcs11_tests::service::{Service, socket};
+use pkcs11_tests::{Module, PIN, RW, call, cheap_config, check, make_user};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+
+const VALUE: [u8; 32] = *b"This value never leaves, I hope.";
+
+fn new_token() -> (tempfile::TempDir, PathBuf) {
+    let (folder, config) = cheap_config();
+    answer(&config, &["cluster", "activate"]);
+    make_user(&config, "user", PIN);
+    (folder, config)
+}
+
+fn known_key(
+    module: &Module,
+    session: CK_SESSION_HANDLE,
+    more: &[pkcs11_tests::keys::Attribute],
+) -> CK_OBJECT_HANDLE {
+    let key = [
+        number(CKA_CLASS, CKO_SECRET_KEY),
+        number(CKA_KEY_TYPE, CKK_AES),
+        bytes(CKA_VALUE, &VALUE),
+        yes(CKA_SIGN),
+    ];
+    module.create(session, &[&key, more].concat()).expect("C_CreateObject")
+}
+
+fn copy_into_session(module: &Module, session: CK_SESSION_HANDLE, key: CK_OBJECT_HANDLE) -> CK_OBJECT_HANDLE {
+    let (attributes, mut copy) = ([no(CKA_TOKEN)], 0);
+    let mut template = pkcs11_tests::keys::template(&attributes);
+    assert_eq!(call!(module, C_CopyObject, session, key, template.as_mut_ptr(), 1, &mut copy), CKR_OK);
+    copy
+}
+
+fn mac(module: &Module, session: CK_SESSION_HANDLE, key: CK_OBJECT_HANDLE) -> Result<[u8; 16], CK_RV> {
+    let (mut data, mut mac, mut length) = ([7; 100], [0; 16], 16);
+    check(call!(module, C_SignInit, session, &mut mechanism(CKM_AES_CMAC), key))?;
+    check(call!(module, C_Sign, session, data.as_mut_ptr(), 100, mac.as_mut_ptr(), &mut length))?;
+    Ok(mac)
+}
+
+/// A program at a relay, which hands each request and its response to `watch`.
+fn relayed(config: &Path, mut watch: impl FnMut(&[u8], Vec<u8>) -> Vec<u8> + Send + 'static) -> Module {
+    let (relay, mut pass) = (config.with_file_name("relay"), passing(socket(config)));
+    stand_in(&relay, move |request| match pass(request) {
+        greeting if request.len() == GREETING && request[0] == 0x81 => greeting,
+        response => watch(request, response),
+    });
+    let client = config.with_file_name("program.toml");
+    std::fs::write(&client, format!("[[slot]]\nservice = \"unix:{}\"\n", relay.display())).expect("a file");
+    program(&client)
+}
+
+/// The sealed object in the response to a call that created one. It is the rest of the trailer's only field.
+fn sealed(response: &[u8]) -> Vec<u8> {
+    let (code, output) = results(response);
+    response[native::answer(code, &output).len() + 4 + (4 + 4) + (8 + 4)..].to_vec()
+}
+
+/// Another client of a service, which sends requests of its own.
+struct RawClient<F>(F, u64);
+
+fn raw_client(config: &Path, pin: Option<&[u8]>) -> RawClient<impl FnMut(&[u8]) -> Vec<u8> + use<>> {
+    let mut pass = passing(socket(config));
+    pass(&[&[0x81][..], &[0; 24]].concat());
+    let mut client = RawClient(pass, 0);
+    let (_, output) = client.send("C_OpenSession", &[0, RW, 0, 0, 8], &[0; 8]);
+    client.1 = native::Reader(&output[0].1).word();
+    if let Some(pin) = pin {
+        assert_eq!(client.send("C_Login", &[client.1, CKU_USER, 8, pin.len() as u64], pin).0, CKR_OK);
+    }
+    client
+}
+
+impl<F: FnMut(&[u8]) -> Vec<u8>> RawClient<F> {
+    /// Sends a request with this memory at address 8.
+    fn send(&mut self, name: &str, words: &[u64], memory: &[u8]) -> (u64, Vec<(u64, Vec<u8>)>) {
+        let count = |count: usize| (count as u32).to_le_bytes().to_vec();
+        let head = [count(name.len()), name.into(), count(words.len())].concat();
+        let words: Vec<u8> = words.iter().flat_map(|word| word.to_le_bytes()).collect();
+        let memory =
+            [count(1), 8u64.to_le_bytes().to_vec(), vec![1], count(memory.len()), memory.into()].concat();
+        results(&(self.0)(&[head, words, memory].concat()))
+    }
+
+    fn restore(&mut self, handle: CK_OBJECT_HANDLE, sealed: &[u8]) -> CK_RV {
+        self.send("restore object", &[self.1, handle], sealed).0
+    }
+
+    fn has(&mut self, handle: CK_OBJECT_HANDLE) -> bool {
+        self.send("C_GetObjectSize", &[self.1, handle, 8], &[0; 8]).0 == CKR_OK
+    }
+}
+
+/// Threat model, "A service": a sealed session key, from a program's memory
+#[test]
+fn a_sealed_key_opens_unaltered_and_for_its_own_user_only() {
+    let (_folder, config) = new_token();
+    make_user(&config, "other", b"of-the-other");
+    let _service = Service::start(&config);
+    let created = Arc::new(Mutex::new(Vec::new()));
+    let noted = Arc::clone(&created);
+    let module = relayed(&config, move |request, response| {
+        assert!(memchr::memmem::find(&response, &VALUE).is_none(), "a key in a response");
+        if ["C_CreateObject", "C_CopyObject"].contains(&&*Call::read(request).name) {
+            noted.lock().expect("responses").push(response.clone());
+        }
+        response
+    });
+    let last = || sealed(created.lock().expect("responses").last().expect("a response"));
+    let session = module.user();
+    let key = known_key(&module, session, &[]);
+    let kept = last();
+    assert_eq!(module.destroy(session, key), Ok(()));
+
+    assert_eq!(raw_client(&config, None).restore(key, &kept), CKR_OBJECT_HANDLE_INVALID);
+    assert_eq!(
+        raw_client(&config, Some(b"other:of-the-other")).restore(key, &kept),
+        CKR_OBJECT_HANDLE_INVALID
+    );
+    let mut own = raw_client(&config, Some(PIN));
+    assert_eq!(own.restore(key + 1, &kept), CKR_OBJECT_HANDLE_INVALID);
+    for index in 0..kept.len() {
+        let mut altered = kept.clone();
+        altered[index] ^= 1;
+        assert_eq!(own.restore(key, &altered), CKR_OBJECT_HANDLE_INVALID, "byte {index}");
+        assert_eq!(own.restore(key, &kept[..index]), CKR_OBJECT_HANDLE_INVALID, "{index} bytes");
+    }
+    assert!(!own.has(key) && !own.has(key + 1), "a refused request changes nothing");
+    assert_eq!((own.restore(key, &kept), own.has(key)), (CKR_OK, true));
+
+    let original = known_key(&module, session, &[yes(CKA_TOKEN)]);
+    let copy = copy_into_session(&module, session, original);
+    let kept = last();
+    assert_eq!(raw_client(&config, Some(PIN)).restore(copy, &kept), CKR_OK);
+    assert_eq!(module.destroy(session, original), Ok(()));
+    assert_eq!(own.restore(copy, &kept), CKR_OBJECT_HANDLE_INVALID, "it does not outlive its original");
+}
+
+#[test]
+fn a_restored_copy_of_a_token_key_follows_its_original() {
+    let (_folder, config) = new_token();
+    let mut host = Host::start(&config);
+    let module = program(&enroll(&[&host], "web1", &[]));
+    let session = module.user();
+    let original = known_key(&module, session, &[yes(CKA_TOKEN)]);
+    let copy = copy_into_session(&module, session, original);
+    let expected = mac(&module, session, original);
+    assert_eq!(set(&module, session, original, SUSPENDED, &[1]), CKR_OK);
+    host.restart(&[]);
+    assert_eq!(mac(&module, session, copy), Err(CKR_KEY_FUNCTION_NOT_PERMITTED));
+    assert_eq!(set(&module, session, original, SUSPENDED, &[0]), CKR_OK);
+    assert!(expected.is_ok() && mac(&module, session, copy) == expected);
+}
+
+#[test]
+fn session_keys_survive_a_new_pin_but_no_revocation() {
+    let (_folder, config) = new_token();
+    let mut hosts = [Host::start(&config), Host::start(&config)];
+    let client = enroll(&hosts.each_ref(), "web1", &[]);
+    let module = program(&client);
+    let session = module.user();
+    let (private, public) =
+        (known_key(&module, session, &[]), known_key(&module, session, &[no(CKA_PRIVATE)]));
+    let expected = mac(&module, session, private).expect("a MAC");
+    // The first password of the user's own gives them new keys.
+    assert_eq!(module.set_pin(session, PIN, b"one of my own"), Ok(()));
+    for next in [0, 1] {
+        hosts[next].restart(&[]);
+        hosts[1 - next].kill();
+        assert_eq!([private, public].map(|key| mac(&module, session, key)), [Ok(expected); 2]);
+    }
+    answer(&config, &["serve", "revoke", "web1"]);
+    soon("it is disconnected", || hosts[1].connections().is_empty());
+    enroll(&[&hosts[1]], "web1", &[]);
+    assert_eq!(mac(&module, session, private), Err(CKR_USER_NOT_LOGGED_IN));
+    assert_eq!(module.login(session, CKU_USER, b"one of my own"), Ok(()));
+    assert_eq!([private, public].map(|key| mac(&module, session, key)), [Err(CKR_KEY_HANDLE_INVALID); 2]);
+}
+
+/// A service of an earlier release sends no trailer. The client infers the state of operations, and repeats C_CreateObject.
+#[test]
+fn a_created_key_and_an_operation_survive_at_a_service_that_seals_nothing() {
+    let (_folder, config) = new_token();
+    let _service = Service::start(&config);
+    let module = relayed(&config, |_, response| {
+        let (code, output) = results(&response);
+        native::answer(code, &output)
+    });
+    let session = module.user();
+    let key = known_key(&module, session, &[]);
+    let expected = mac(&module, session, key).expect("a MAC");
+    let (mut half, mut result, mut length) = ([7; 50], [0; 16], 16);
+    assert_eq!(call!(module, C_SignInit, session, &mut mechanism(CKM_AES_CMAC), key), CKR_OK);
+    assert_eq!(call!(module, C_SignUpdate, session, half.as_mut_ptr(), 50), CKR_OK);
+    let child = pkcs11_tests::forked::Child::start(|| {
+        call!(module, C_SignUpdate, session, half.as_mut_ptr(), 50) == CKR_OK
+            && call!(module, C_SignFinal, session, result.as_mut_ptr(), &mut length) == CKR_OK
+            && result == expected
+    });
+    assert!(child.ends_well());
+}
