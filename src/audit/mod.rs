@@ -310,7 +310,12 @@ pub fn with_details<T>(details: &mut Details, work: impl FnOnce() -> T) -> T {
 impl Process {
     /// The process that caused what this thread does: the running one, or a service's client.
     pub fn this() -> Process {
-        CLIENT.with_borrow(|client| Option::clone(client)).unwrap_or_else(Process::running)
+        Process::client().unwrap_or_else(Process::running)
+    }
+
+    /// The client of a service whose request this thread executes.
+    pub fn client() -> Option<Process> {
+        CLIENT.try_with(|client| Option::clone(&client.borrow())).ok().flatten()
     }
 
     /// Runs `work`, and records what it does as this client's doing.

@@ -5,6 +5,7 @@ mod activation;
 mod callers;
 mod clients;
 pub mod command;
+pub mod logging;
 mod native;
 mod numbers;
 pub mod p11_kit;

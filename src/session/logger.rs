@@ -28,15 +28,40 @@ impl Logger {
     }
 }
 
+fn open_sink(config: &Config) -> Option<Sink> {
+    let path = config.log.as_deref()?;
+    Some(Sink::open(Path::new(path), 0o666).unwrap_or_else(|error| {
+        complain(format_args!("log {path}: {error}; its lines go to standard error"));
+        Sink::StandardError
+    }))
+}
+
+fn line(level: log::Level, text: &str) -> String {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    format!("{}.{:03} {level} {}\n", since.as_secs(), since.subsec_millis(), printable(text))
+}
+
+/// The configured log file, for a service, which writes to standard error by itself.
+pub struct LogFile(Sink, log::LevelFilter);
+
+impl LogFile {
+    pub fn open(config: &Config) -> Option<LogFile> {
+        open_sink(config)
+            .filter(|sink| !sink.is(&Sink::StandardError))
+            .map(|sink| LogFile(sink, config.log_level))
+    }
+
+    pub fn write(&self, level: log::Level, text: &str) {
+        if level <= self.1 {
+            self.0.write(&line(level, text));
+        }
+    }
+}
+
 /// Starts the log as configured. If its file cannot be opened, standard error gets the reason and the log. Two threads
 /// must not call this at the same time.
 pub fn install(config: &Config) {
-    let sink = config.log.as_deref().map(|path| {
-        Sink::open(Path::new(path), 0o666).unwrap_or_else(|error| {
-            complain(format_args!("log {path}: {error}; its lines go to standard error"));
-            Sink::StandardError
-        })
-    });
+    let sink = open_sink(config);
     let level = if sink.is_some() { config.log_level } else { log::LevelFilter::Off };
     let last = LOGGER.last();
     if !last.sink.as_ref().zip(sink.as_ref()).is_some_and(|(last, new)| last.is(new)) {
@@ -53,15 +78,9 @@ impl log::Log for Logger {
     }
 
     fn log(&self, record: &log::Record<'_>) {
-        let Some(sink) = &self.last().sink else { return };
-        let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        sink.write(&format!(
-            "{}.{:03} {} {}\n",
-            since.as_secs(),
-            since.subsec_millis(),
-            record.level(),
-            printable(&record.args().to_string())
-        ));
+        if let Some(sink) = &self.last().sink {
+            sink.write(&line(record.level(), &record.args().to_string()));
+        }
     }
 
     fn flush(&self) {}

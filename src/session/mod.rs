@@ -14,7 +14,7 @@ mod fork;
 mod key_check;
 mod keys;
 mod library;
-mod logger;
+pub mod logger;
 mod login;
 mod messages;
 mod objects;

@@ -12,8 +12,7 @@ use std::fmt::Display;
 use std::io::{ErrorKind, Write};
 use std::path::Path;
 use std::process::ExitCode;
-use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use strongroom::audit::writable;
 use strongroom::error::{Error, printable};
@@ -408,12 +407,18 @@ pub fn tell(text: impl Display) {
 /// What the library logged while a command ran: the reasons of its failure.
 static REASONS: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
+type LogFormatter = Box<dyn Fn(&log::Record<'_>) -> String + Send + Sync>;
+
 /// Set for a service: it prints log lines when they are written, and not only warnings.
-static AT_ONCE: AtomicBool = AtomicBool::new(false);
+static AT_ONCE: OnceLock<LogFormatter> = OnceLock::new();
 
 pub fn log_at_once() {
-    log::set_max_level(log::LevelFilter::Info);
-    AT_ONCE.store(true, Ordering::Relaxed);
+    log_at_once_with(|record| record.args().to_string());
+}
+
+/// `format` gives the text of each line.
+pub fn log_at_once_with(format: impl Fn(&log::Record<'_>) -> String + Send + Sync + 'static) {
+    let _ = AT_ONCE.set(Box::new(format));
     log::set_max_level(log::LevelFilter::Info);
 }
 
@@ -449,8 +454,8 @@ impl log::Log for Reasons {
     fn log(&self, record: &log::Record<'_>) {
         // The library rustyline logs, too.
         if record.target().starts_with("strongroom") {
-            if AT_ONCE.load(Ordering::Relaxed) {
-                say(&format!("strongroom: {}", record.args()));
+            if let Some(format) = AT_ONCE.get() {
+                say(&format!("strongroom: {}", format(record)));
                 return;
             }
             locked(&REASONS).push(record.args().to_string());

@@ -96,7 +96,7 @@ impl Run for Serve {
         }
         let port = config.service.listen.map(network::listen).transpose()?;
         allow_many_files();
-        output::log_at_once();
+        output::log_at_once_with(strongroom::service::logging::formatter(&config));
         for breach in walls::breaches(&config) {
             log::warn!(
                 "programs that connect can also write to {}, by group {}: {}",

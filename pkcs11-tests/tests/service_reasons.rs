@@ -1,0 +1,46 @@
+//! The reason for a refusal reaches the log and the trace of the program, and the service's log names the program.
+
+use cryptoki_sys::*;
+use pkcs11_tests::keys::{P256, bytes, no, sign};
+use pkcs11_tests::network::{Host, answer, enroll, program};
+use pkcs11_tests::{PIN, RW, SO_PIN, call, cheap_config, make_user};
+use std::path::Path;
+
+fn prepend(config: &Path, options: &str) {
+    let text = std::fs::read_to_string(config).expect("a configuration");
+    std::fs::write(config, format!("{options}{text}")).expect("a configuration");
+}
+
+#[test]
+fn a_client_learns_the_reasons_that_concern_it() {
+    let (folder, config) = cheap_config();
+    answer(&config, &["cluster", "activate"]);
+    make_user(&config, "user", PIN);
+    make_user(&config, "other", b"of-the-other");
+    let file = |name: &str| folder.path().join(name);
+    let read = |name: &str| std::fs::read_to_string(file(name)).expect("a file");
+    prepend(&config, &format!("log = {:?}\n", file("host.log")));
+    let host = Host::start(&config);
+    let client = enroll(&[&host], "web1", &[]);
+    prepend(&client, &format!("log = {:?}\ntrace = {:?}\n", file("client.log"), file("client.trace")));
+    let module = program(&client);
+
+    assert_eq!(module.init_token(SO_PIN), Err(CKR_ACTION_PROHIBITED));
+    assert!(read("client.log").contains("`strongroom init`"));
+
+    let session = module.session(RW).expect("a session");
+    assert_eq!(module.login(session, CKU_USER, b"nobody:guess"), Err(CKR_PIN_INCORRECT));
+    assert!(read("host.log").contains("NAME:PASSWORD"));
+    assert!(!read("client.log").contains("NAME:PASSWORD"), "it tells that there is no such user");
+
+    assert_eq!(module.login(session, CKU_USER, PIN), Ok(()));
+    let pair =
+        module.generate_pair(session, CKM_EC_KEY_PAIR_GEN, &[bytes(CKA_EC_PARAMS, P256)], &[no(CKA_SIGN)]);
+    assert_eq!(sign(&module, session, pair.expect("a key pair").private), CKR_KEY_FUNCTION_NOT_PERMITTED);
+    assert!(read("client.trace").contains("= CKR_KEY_FUNCTION_NOT_PERMITTED (CKA_SIGN of key "));
+    assert_eq!(read("client.log").matches("CKA_SIGN of key ").count(), 1);
+    let host_log = read("host.log");
+    let line = host_log.lines().find(|line| line.contains("CKA_SIGN of key ")).expect("the refusal");
+    assert!(line.contains("client web1 at 127."), "{line}");
+    assert_eq!(call!(module, C_Finalize, std::ptr::null_mut()), CKR_OK);
+}
