@@ -340,7 +340,7 @@ impl Mechanism {
         match off(self.needs).or_else(|| off(of_flag)) {
             None => Ok(()),
             Some(switch) => Err(Error::MechanismInvalid.because(format_args!(
-                "{} needs `{} = true` in [slot.allow], which lets {}",
+                "{} needs `{} = true` in [slot.allow]. Its risk: {}",
                 self.name,
                 switch.name(),
                 switch.attack(),
