@@ -5,11 +5,13 @@ devices                      lists modules, slots and tokens
 device-manager PICTURE       opens the dialog, selects our slot, takes a picture, and prints what it shows
 visit PICTURE URL NAME [PIN…] opens a page; asked for a certificate, takes the one whose name begins so; answers each question for a PIN with the next one, with Cancel when none is
                              left; takes a picture, prints the questions, their number and the page's text
+open URL SECONDS             opens a page that asks nothing, within that time; prints how long it took, and the page's text
 forget                       logs out of all tokens and ends connections, as "Clear active logins" does
 quit
 """
 import base64
 import sys
+import time
 
 from marionette import Failed, Firefox, wait_for
 
@@ -96,6 +98,21 @@ def visit(file, url, name, *pins):
         print(f"asked {len(asked)} times, failed:", where)
 
 
+def open_page(url: str, seconds: str) -> None:
+    firefox("Marionette:SetContext", value="content")
+    firefox("WebDriver:Navigate", url="about:blank")
+    wait_for("an empty page", lambda: firefox.page(AT) == "about:blank")
+    start = time.monotonic()
+    firefox("WebDriver:Navigate", url=url)
+    wait_for("the page", lambda: firefox.page(AT) not in (None, "about:blank"), float(seconds))
+    elapsed = time.monotonic() - start
+    where = firefox.page(AT)
+    # Marionette itself blocks while Firefox's main thread does, so the wait can end late.
+    if elapsed > float(seconds) or not where.startswith(url):
+        raise Failed(f"after {elapsed:.1f} s: {where}")
+    print(f"opened after {elapsed:.1f} s:", firefox.page("return document.body.innerText;"))
+
+
 def device_manager(file):
     """In a tab, where the picture can be taken."""
     firefox.chrome("""
@@ -126,7 +143,8 @@ def quit_firefox():
     firefox("Marionette:Quit", flags=["eForceQuit"])
 
 
-commands = {"devices": devices, "device-manager": device_manager, "visit": visit, "forget": forget, "quit": quit_firefox}
+commands = {"devices": devices, "device-manager": device_manager, "visit": visit, "open": open_page, "forget": forget,
+            "quit": quit_firefox}
 try:
     commands[sys.argv[2]](*sys.argv[3:])
 except Failed as failed:

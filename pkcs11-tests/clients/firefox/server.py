@@ -1,5 +1,8 @@
 #!/usr/bin/env python3
-"""An HTTPS server that wants a certificate, and greets by it. Usage: server.py PORT CERTIFICATE KEY CLIENTS-CA"""
+"""An HTTPS server that wants a certificate, and greets by it. Usage: server.py PORT CERTIFICATE KEY [CLIENTS-CA]
+
+Without CLIENTS-CA it is an ordinary site, which asks for no certificate.
+"""
 import http.server
 import ssl
 import sys
@@ -18,8 +21,10 @@ class Greeter(http.server.BaseHTTPRequestHandler):
 
     def do_GET(self):
         peer = self.connection.getpeercert()
-        page = PAGE.format(name=common_name(peer["subject"]), issuer=common_name(peer["issuer"]),
-                           number=peer["serialNumber"], version=self.connection.version(), cipher=self.connection.cipher()[0])
+        page = "An ordinary site"
+        if peer:
+            page = PAGE.format(name=common_name(peer["subject"]), issuer=common_name(peer["issuer"]),
+                               number=peer["serialNumber"], version=self.connection.version(), cipher=self.connection.cipher()[0])
         self.send_response(200 if self.path == "/" else 404)
         self.send_header("Content-Type", "text/html")
         self.send_header("Cache-Control", "no-store")
@@ -35,10 +40,11 @@ class Server(http.server.ThreadingHTTPServer):
             super().finish_request(connection, address)
 
 
-port, certificate, key, clients = sys.argv[1:]
+port, certificate, key, *clients = sys.argv[1:]
 context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
 context.load_cert_chain(certificate, key)
-context.load_verify_locations(clients)
-context.verify_mode = ssl.CERT_REQUIRED
+if clients:
+    context.load_verify_locations(*clients)
+    context.verify_mode = ssl.CERT_REQUIRED
 context.num_tickets = 0  # every visit proves again who it is
 Server(("127.0.0.1", int(port)), Greeter).serve_forever()
