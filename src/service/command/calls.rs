@@ -29,7 +29,7 @@ pub enum Session {
     #[cfg(unix)]
     Near(Near),
     /// It is at a service.
-    Far(Connection),
+    Far(Box<Connection>),
 }
 
 impl Session {
@@ -41,7 +41,7 @@ impl Session {
 
     /// A session on a slot at a service.
     pub fn far(slot: &RemoteSlot) -> std::result::Result<Session, Unreached> {
-        Connection::open(slot, heap::room_for).map(Session::Far)
+        Connection::open(slot, heap::room_for).map(Box::new).map(Session::Far)
     }
 
     /// The session's handle, for what only a token of this process does.
