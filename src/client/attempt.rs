@@ -3,6 +3,7 @@
 //! The round trip has, in this order: cancellations of stale operations, the replay of the call's operation, the call itself,
 //! and its follow-up request.
 
+use crate::RoomFor;
 use crate::connection::{Manner, Missed};
 use crate::error::{Error, Result};
 use crate::function::{Class, Function, Retry};
@@ -20,8 +21,8 @@ use cryptoki_sys::*;
 use std::cmp::Ordering;
 
 /// What precedes the call in its round trip, and what has come back so far.
-#[derive(Default)]
 struct Exchange {
+    room_for: RoomFor,
     cancellations: usize,
     replay: Replay,
     /// The slot's generation before anything was sent.
@@ -36,6 +37,21 @@ struct Exchange {
 }
 
 impl Exchange {
+    fn new(room_for: RoomFor) -> Exchange {
+        Exchange {
+            room_for,
+            cancellations: 0,
+            replay: Replay::default(),
+            generation: 0,
+            received: 0,
+            code: CKR_OK,
+            has_trailer: false,
+            status: None,
+            body: Vec::new(),
+            objects: Vec::new(),
+        }
+    }
+
     /// Takes the next response, or the error of one that this process has no memory for.
     fn receive(
         &mut self,
@@ -77,7 +93,7 @@ impl Exchange {
             self.body = response.body.to_vec();
         }
         if response.code == CKR_OK && matches!(call.function.class(), Class::Create | Class::Change) {
-            self.objects = Reported::all(call, request, response);
+            self.objects = Reported::all(call, request, response, self.room_for);
         }
         Ok(())
     }
@@ -87,7 +103,7 @@ impl Slot {
     /// Makes a call once.
     pub(crate) fn attempt(&self, call: &mut Call<'_>, route: Route, deliver: Deliver<'_>) -> Attempt<CK_RV> {
         let _busy = self.hosts.busy(route.host);
-        let mut exchange = Exchange::default();
+        let mut exchange = Exchange::new(self.room_for);
         let mut messages = Writer::default();
         messages.reserve(call.request.content(), self.room_for)?;
         let (to, first_argument) = match call.session {
@@ -192,6 +208,7 @@ impl Slot {
             state.store_objects(call, objects, has_trailer);
         }
         let Some(session) = call.session.and_then(|number| state.sessions.get_mut(&number)) else { return };
+        session.last_host = host;
         if !call.affects_operations || call.function == Function::C_SetOperationState && code != CKR_OK {
             return;
         }

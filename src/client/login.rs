@@ -145,7 +145,11 @@ impl Slot {
         state.has_lost_login = false;
         let sealed_again =
             kept.iter().flat_map(|response| &response.trailer).flat_map(|trailer| &trailer.objects);
-        state.store_objects(call, sealed_again.map(Reported::of).collect(), true);
+        state.store_objects(
+            call,
+            sealed_again.map(|object| Reported::of(object, self.room_for)).collect(),
+            true,
+        );
         Ok(CKR_OK)
     }
 

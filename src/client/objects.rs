@@ -1,6 +1,7 @@
 //! The program's session objects. A service has them only in memory, so it gives the client a sealed copy of each. The client
 //! cannot read that copy, and hands it to whichever host needs the object: after a restart, a failover or a fork.
 
+use crate::RoomFor;
 use crate::address::MOST_HOSTS;
 use crate::connection::{Manner, Missed, host_of};
 use crate::error::Error;
@@ -55,17 +56,22 @@ pub(crate) struct Reported {
 }
 
 impl Reported {
-    pub fn of(object: &SealedObject<'_>) -> Reported {
+    pub fn of(object: &SealedObject<'_>, room_for: RoomFor) -> Reported {
         let mut message = Writer::default();
-        request_with(Function::RestoreObject, vec![0, object.handle], object.sealed).write(&mut message);
-        let restore = (!object.sealed.is_empty()).then(|| message.written().into());
+        // The message is copied once more.
+        let can_restore =
+            !object.sealed.is_empty() && message.reserve(2 * object.sealed.len(), room_for).is_ok();
+        let restore = can_restore.then(|| {
+            request_with(Function::RestoreObject, vec![0, object.handle], object.sealed).write(&mut message);
+            message.written().into()
+        });
         Reported { handle: object.handle, is_private: object.is_private, restore }
     }
 
     /// The objects in a successful response to this request.
-    pub fn all(call: &Call<'_>, message: &[u8], response: &Response<'_>) -> Vec<Reported> {
+    pub fn all(call: &Call<'_>, message: &[u8], response: &Response<'_>, room_for: RoomFor) -> Vec<Reported> {
         if let Some(trailer) = &response.trailer {
-            return trailer.objects.iter().map(Reported::of).collect();
+            return trailer.objects.iter().map(|object| Reported::of(object, room_for)).collect();
         }
         // An older service seals nothing. These two calls can be repeated, and their idempotency key gives the same handle.
         let words = &call.request.words;
@@ -169,7 +175,7 @@ impl State {
         let is_new = call.function.class() == Class::Create;
         let Some(session) = call.session.and_then(|number| self.sessions.get_mut(&number)) else { return };
         if is_new && !has_trailer {
-            (session.has_unknown_objects, self.has_unknown_objects) = (true, true);
+            (session.has_unknown_objects, self.objects_are_pinned) = (true, true);
         }
         for mut object in reported {
             match (object.is_private, &self.login) {
@@ -258,6 +264,12 @@ impl Slot {
             if !is_wanted {
                 self.destroy_replica(*handle, application);
             }
+        }
+        // An older host cannot restore them. From now on, calls that need them go to the host that has them.
+        if codes.contains(&CKR_FUNCTION_NOT_SUPPORTED)
+            && !std::mem::replace(&mut locked(&self.state).objects_are_pinned, true)
+        {
+            return Err(Missed::Ended);
         }
         // The host is short of something. The call fails, and the next one tries again.
         let is_transient =

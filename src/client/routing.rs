@@ -26,15 +26,20 @@ impl Slot {
         let mut bound = None;
         if let Some(number) = call.session.filter(|_| call.affects_operations) {
             let mut state = locked(&self.state);
-            let has_unknown_objects = state.has_unknown_objects;
+            let objects_are_pinned = state.objects_are_pinned;
             let session = state.session(number)?;
             if self.hosts.count() > 1 {
                 session.retain_remotes(|application| self.hosts.has(application));
             }
             needs_objects |= session.operations.uses_session_objects;
-            // The objects of an older service are at the home host alone, so the operations must move there.
-            let must_move = needs_objects && has_unknown_objects;
+            // The objects are at the home host alone, so the operations must move there.
+            let must_move = needs_objects && objects_are_pinned;
             bound = (session.operations.at_host() != 0 && !must_move).then_some(session.host);
+        }
+        // It asks about the session's last call.
+        if let (Function::C_GetSessionValidationFlags, Some(number)) = (call.function, call.session) {
+            let last = locked(&self.state).session(number)?.last_host;
+            bound = Some(last).filter(|host| !self.hosts.is_resting(*host));
         }
         let host = match call.host.or(bound) {
             Some(host) => host,
@@ -62,7 +67,7 @@ impl Slot {
     /// Another host for a change that these hosts refused because they are cut off from their cluster.
     pub(crate) fn detour(&self, call: &Call<'_>, refused: &[usize]) -> Option<usize> {
         let is_pinned =
-            call.affects_operations || call.names_session_object && locked(&self.state).has_unknown_objects;
+            call.affects_operations || call.names_session_object && locked(&self.state).objects_are_pinned;
         self.hosts
             .in_order()
             .find(|host| !is_pinned && !refused.contains(host) && !self.hosts.is_resting(*host))

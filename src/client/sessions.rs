@@ -31,6 +31,8 @@ pub(crate) struct Session {
     pub remotes: Vec<RemoteSession>,
     /// The host where its operations run.
     pub host: usize,
+    /// The host that answered its last call.
+    pub last_host: usize,
     pub operations: Operations,
     /// The results of a search that the program has not fetched, the next one last.
     pub found: Option<Vec<u64>>,
@@ -49,10 +51,12 @@ pub struct SessionInfo {
 
 impl Session {
     fn new(flags: CK_FLAGS, remote: Option<RemoteSession>) -> Session {
+        let host = remote.map_or(0, |remote| host_of(remote.application));
         Session {
             flags,
             remotes: remote.into_iter().collect(),
-            host: remote.map_or(0, |remote| host_of(remote.application)),
+            host,
+            last_host: host,
             operations: Operations::default(),
             found: None,
             has_unknown_objects: false,

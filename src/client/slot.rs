@@ -51,8 +51,8 @@ pub struct State {
     /// The login ended, and the program has not logged in or out since. Without it, a key that is there looks destroyed.
     pub(crate) has_lost_login: bool,
     pub(crate) objects: SessionObjects,
-    /// An older service has created objects that the client cannot restore elsewhere.
-    pub(crate) has_unknown_objects: bool,
+    /// A host is of an older release, so session objects cannot be restored everywhere.
+    pub(crate) objects_are_pinned: bool,
     /// The host that gets the calls with session objects (`routing`). `None` until there is such a call.
     pub(crate) home: Option<usize>,
     /// Rises after each of the program's calls that may have changed what a key is allowed to do.

@@ -10,6 +10,7 @@
 //! A sealed object is one byte that says whether it is private, and then the AES-GCM encryption of: the handle of its original
 //! (u64, or 0), its unique id (16 bytes), and its attributes (`object/encoding.rs`). The handle is authenticated with it.
 
+use crate::crypto::guarded::heap;
 use crate::crypto::{Secret, derive};
 use crate::error::{Error, Result};
 use crate::mechanism::Key;
@@ -22,6 +23,9 @@ use crate::token::{Access, Handle, Login, Token};
 use cryptoki_sys::CK_INVALID_HANDLE;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+
+/// How many copies of an object exist at most while it is sealed or restored. A data object may have many megabytes.
+const COPIES: usize = 5;
 
 /// A session object in the form that a client keeps.
 pub struct Sealed {
@@ -62,6 +66,8 @@ impl Token {
         if !policy::may_see(access.login, false, is_private) {
             return Ok(None);
         }
+        let values = key.object().attributes().into_iter().filter_map(|(_, value)| value.bytes());
+        heap::room_for(COPIES * values.map(<[u8]>::len).sum::<usize>())?;
         let mut object = key.object().clone();
         if original != CK_INVALID_HANDLE {
             key_material(&object).into_iter().for_each(|kind| drop(object.take(kind)));
@@ -83,6 +89,7 @@ impl Token {
         handle: Handle,
         sealed: &[u8],
     ) -> Result<()> {
+        heap::room_for(COPIES * sealed.len())?;
         let plain = self.unseal(access, scope, handle, sealed)?;
         let (original, rest) = plain.split_first_chunk().ok_or(Error::ObjectHandleInvalid)?;
         let (id, attributes) = rest.split_first_chunk().ok_or(Error::ObjectHandleInvalid)?;
