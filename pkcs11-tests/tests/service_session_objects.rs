@@ -34,11 +34,14 @@ fn known_key(
     module.create(session, &[&key, more].concat()).expect("C_CreateObject")
 }
 
-fn copy_into_session(module: &Module, session: CK_SESSION_HANDLE, key: CK_OBJECT_HANDLE) -> CK_OBJECT_HANDLE {
+fn copy_into_session(
+    module: &Module,
+    session: CK_SESSION_HANDLE,
+    key: CK_OBJECT_HANDLE,
+) -> Result<CK_OBJECT_HANDLE, CK_RV> {
     let (attributes, mut copy) = ([no(CKA_TOKEN)], 0);
     let mut template = pkcs11_tests::keys::template(&attributes);
-    assert_eq!(call!(module, C_CopyObject, session, key, template.as_mut_ptr(), 1, &mut copy), CKR_OK);
-    copy
+    check(call!(module, C_CopyObject, session, key, template.as_mut_ptr(), 1, &mut copy)).map(|()| copy)
 }
 
 fn mac(module: &Module, session: CK_SESSION_HANDLE, key: CK_OBJECT_HANDLE) -> Result<[u8; 16], CK_RV> {
@@ -139,7 +142,7 @@ fn a_sealed_key_opens_unaltered_and_for_its_own_user_only() {
     assert_eq!((own.restore(key, &kept), own.has(key)), (CKR_OK, true));
 
     let original = known_key(&module, session, &[yes(CKA_TOKEN)]);
-    let copy = copy_into_session(&module, session, original);
+    let copy = copy_into_session(&module, session, original).expect("C_CopyObject");
     let kept = last();
     assert_eq!(raw_client(&config, Some(PIN)).restore(copy, &kept), CKR_OK);
     assert_eq!(module.destroy(session, original), Ok(()));
@@ -153,13 +156,16 @@ fn a_restored_copy_of_a_token_key_follows_its_original() {
     let module = program(&enroll(&[&host], "web1", &[]));
     let session = module.user();
     let original = known_key(&module, session, &[yes(CKA_TOKEN)]);
-    let copy = copy_into_session(&module, session, original);
+    let copy = copy_into_session(&module, session, original).expect("C_CopyObject");
     let expected = mac(&module, session, original);
     assert_eq!(set(&module, session, original, SUSPENDED, &[1]), CKR_OK);
     host.restart(&[]);
+    assert_eq!(copy_into_session(&module, session, copy), Err(CKR_ACTION_PROHIBITED));
     assert_eq!(mac(&module, session, copy), Err(CKR_KEY_FUNCTION_NOT_PERMITTED));
     assert_eq!(set(&module, session, original, SUSPENDED, &[0]), CKR_OK);
     assert!(expected.is_ok() && mac(&module, session, copy) == expected);
+    assert_eq!(module.destroy(session, original), Ok(()));
+    assert_eq!(copy_into_session(&module, session, copy), Err(CKR_OBJECT_HANDLE_INVALID));
 }
 
 #[test]

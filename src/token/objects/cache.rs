@@ -249,7 +249,7 @@ impl Token {
 
     /// A copy in a session (`made`: as it was made) is restricted as its original is now, and is used as long as that one
     /// may be used.
-    fn follow_original(
+    pub(super) fn follow_original(
         &self,
         access: Access<'_>,
         (original, made): (Handle, &Key),

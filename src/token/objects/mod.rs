@@ -170,6 +170,15 @@ impl Token {
 
     /// C_CopyObject: the object to store, and the note to record for it.
     pub fn copy(&self, access: Access<'_>, handle: Handle, changes: Template) -> Result<(Object, Note)> {
+        // A copy of a session copy must not escape what has happened to the original since.
+        let original = self.index.read().original(handle).filter(|(_, made)| made.key_type().is_some());
+        if let Some((original, made)) = original {
+            self.follow_original(access, (original, &made), handle).map_err(|error| match error {
+                Error::KeyHandleInvalid => Error::ObjectHandleInvalid,
+                Error::KeyFunctionNotPermitted => Error::ActionProhibited,
+                other => other,
+            })?;
+        }
         let (_, key) = self.resolve_for(access, Operation::Copy, handle)?;
         let note = Note::of(Event::Copy).detail("from", key.id());
         let note = note.detail("attributes", names(&changes));
