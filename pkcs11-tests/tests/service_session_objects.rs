@@ -215,3 +215,38 @@ fn a_created_key_and_an_operation_survive_at_a_service_that_seals_nothing() {
     });
     assert!(child.ends_well());
 }
+
+#[test]
+fn an_object_that_is_too_large_to_restore_does_not_block_the_others() {
+    let (_folder, config) = new_token();
+    let text = std::fs::read_to_string(&config).expect("a configuration");
+    std::fs::write(&config, text + "[service]\nrequest_mib = 1\n").expect("a configuration");
+    let service = Service::start(&config);
+    let module = program(&service.client);
+    let session = module.user();
+    let half = vec![7; 1200 << 10];
+    let large =
+        module.create(session, &[number(CKA_CLASS, CKO_DATA), bytes(CKA_VALUE, &half)]).expect("an object");
+    assert_eq!(set(&module, session, large, CKA_APPLICATION, &half), CKR_OK);
+    let key = known_key(&module, session, &[]);
+    let expected = mac(&module, session, key).expect("a MAC");
+    drop(service);
+    let _service = Service::start(&config);
+    assert_eq!(mac(&module, session, key), Ok(expected));
+    assert_eq!(module.attribute(session, large, CKA_LABEL), Err(CKR_OBJECT_HANDLE_INVALID));
+    assert_eq!(mac(&module, session, key), Ok(expected));
+}
+
+#[test]
+fn a_service_that_denies_every_login_check_does_not_crash_the_program() {
+    let (_folder, config) = new_token();
+    let _service = Service::start(&config);
+    let module = relayed(&config, |request, response| match &*Call::read(request).name {
+        "C_GenerateRandom" | "C_GetSessionInfo" => native::answer(CKR_USER_NOT_LOGGED_IN, &[]),
+        _ => response,
+    });
+    assert_eq!(
+        call!(module, C_GenerateRandom, module.user(), [0; 8].as_mut_ptr(), 8),
+        CKR_USER_NOT_LOGGED_IN
+    );
+}

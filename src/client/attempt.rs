@@ -142,7 +142,11 @@ impl Slot {
         if call.function == Function::C_DestroyObject && code == CKR_OK && call.names_session_object {
             self.forget_object(call.request.words[1], call.application);
         }
-        if code == CKR_USER_NOT_LOGGED_IN {
+        if matches!(code, CKR_OBJECT_HANDLE_INVALID | CKR_KEY_HANDLE_INVALID) && route.needs_objects {
+            locked(&self.state).objects.retry_refused(call.application);
+        }
+        // That check is itself a call.
+        if code == CKR_USER_NOT_LOGGED_IN && call.function != Function::C_GetSessionInfo {
             let _ = self.verify_login(call.session, Some(route.host));
         }
         Ok(code)

@@ -70,8 +70,7 @@ impl Slot {
             let code = self.call(call, deliver)?;
             if code == CKR_PIN_LOCKED {
                 // That logs the user out, at the other hosts too.
-                locked(&self.state).end_private_operations();
-                self.log_out_everywhere(true);
+                self.log_out_everywhere(false);
             }
             return Ok(code);
         }

@@ -8,7 +8,7 @@ use crate::error::Error;
 use crate::function::{Class, Function};
 use crate::hosts::To;
 use crate::lock::locked;
-use crate::protocol::Writer;
+use crate::protocol::{Request, Writer};
 use crate::recovery::{Attempt, request, request_with};
 use crate::response::{Response, SealedObject};
 use crate::slot::{Call, Slot, State};
@@ -18,6 +18,10 @@ use std::sync::Arc;
 
 /// How many objects are restored in one round trip. Their responses must fit into the socket's buffer.
 const RESTORE_BATCH: usize = 256;
+
+/// With these, a host is short of something. The call that needs the objects fails, and the next one tries again.
+const TRANSIENT: [CK_RV; 5] =
+    [CKR_HOST_MEMORY, CKR_DEVICE_MEMORY, CKR_FUNCTION_FAILED, CKR_DEVICE_ERROR, CKR_DEVICE_REMOVED];
 
 /// Whether this is the handle of a session object. Handles of token objects have a bit of their own, and are the same at all
 /// hosts.
@@ -36,6 +40,8 @@ pub(crate) struct SessionObjects {
     complete: [Option<u64>; MOST_HOSTS],
     /// Rises whenever an application may cease to be complete.
     version: u64,
+    /// A host has refused to restore an object.
+    has_refused: bool,
 }
 
 #[derive(Clone)]
@@ -62,7 +68,8 @@ impl Reported {
         let can_restore =
             !object.sealed.is_empty() && message.reserve(2 * object.sealed.len(), room_for).is_ok();
         let restore = can_restore.then(|| {
-            request_with(Function::RestoreObject, vec![0, object.handle], object.sealed).write(&mut message);
+            let request = request_with(Function::RestoreObject, vec![0, object.handle], object.sealed);
+            Request { wants_trailer: true, ..request }.write(&mut message);
             message.written().into()
         });
         Reported { handle: object.handle, is_private: object.is_private, restore }
@@ -160,6 +167,14 @@ impl SessionObjects {
         self.version += 1;
     }
 
+    /// A call could not find an object. If this application refused to restore it, the next call tries again: the original of a
+    /// copy may have been replicated by then.
+    pub fn retry_refused(&mut self, application: u64) {
+        if self.has_refused {
+            self.complete[host_of(application)] = None;
+        }
+    }
+
     /// Notes that an application has restored an object by this request. Returns false if the object was destroyed meanwhile.
     fn restored(&mut self, handle: u64, application: u64, message: &Arc<[u8]>) -> bool {
         let Some(object) = self.all.get_mut(&handle) else { return false };
@@ -249,17 +264,23 @@ impl Slot {
         messages.reserve(batch.iter().map(|(_, message)| message.len()).sum(), self.room_for)?;
         batch.iter().for_each(|(_, message)| messages.raw(message));
         messages.address(session);
-        let mut codes = Vec::new();
-        self.hosts.call(
-            To::Application(application),
-            Manner::default(),
-            (messages.written(), batch.len()),
-            |message| {
-                codes.push(Response::parse(message?)?.code);
-                Ok(())
-            },
-        )?;
-        for ((handle, message), _) in batch.iter().zip(&codes).filter(|(_, code)| **code == CKR_OK) {
+        let (mut codes, mut transient) = (Vec::new(), None);
+        let written = (messages.written(), batch.len());
+        self.hosts.call(To::Application(application), Manner::default(), written, |message| {
+            let response = Response::parse(message?)?;
+            codes.push(response.code);
+            // A request that is too long for the service is discarded without a trailer, and always will be.
+            if response.trailer.is_some() && TRANSIENT.contains(&response.code) {
+                transient = Some(Error::of(response.code));
+            }
+            Ok(())
+        })?;
+        for ((handle, message), code) in batch.iter().zip(&codes) {
+            if *code != CKR_OK {
+                log::warn!("the service does not restore session object {handle}: {}", Error::of(*code));
+                locked(&self.state).objects.has_refused = true;
+                continue;
+            }
             let is_wanted = locked(&self.state).objects.restored(*handle, application, message);
             if !is_wanted {
                 self.destroy_replica(*handle, application);
@@ -271,11 +292,6 @@ impl Slot {
         {
             return Err(Missed::Ended);
         }
-        // The host is short of something. The call fails, and the next one tries again.
-        let is_transient =
-            |code: &&CK_RV| matches!(**code, CKR_HOST_MEMORY | CKR_FUNCTION_FAILED | CKR_DEVICE_ERROR);
-        codes.iter().find(is_transient).map_or(Ok(()), |code| {
-            Err(Error::of(*code).because("the service cannot restore the program's session objects").into())
-        })
+        transient.map_or(Ok(()), |error| Err(error.into()))
     }
 }

@@ -209,7 +209,10 @@ impl Slot {
             Some(number) => Some(Arc::clone(&locked(&self.state).session(number)?.calls)),
             None => None,
         };
-        if matches!(call.function, Function::C_DestroyObject | Function::C_SetAttributeValue) {
+        if matches!(
+            call.function,
+            Function::C_DestroyObject | Function::C_SetAttributeValue | Function::C_GetSessionValidationFlags
+        ) {
             self.send_deferred();
         }
         let _exclusive = calls.as_deref().filter(|_| call.is_exclusive()).map(locked);
