@@ -297,6 +297,22 @@ fn a_name_with_several_addresses_fails_over_between_them() {
     assert!(site.hosts[site.in_use(1..3)].calls() > 300, "it stays at the new address");
 }
 
+#[test]
+fn a_full_service_at_the_first_address_of_a_name_is_passed_over() {
+    let site = Site::new(2, "connections = 1\n");
+    site.set_name("hsm.test", &[ip(&site.hosts[0]), ip(&site.hosts[1])]);
+    let client = site.client("web", &["hsm.test"]);
+    let mut first = site.program(&client);
+    assert_eq!((first.number("call 1"), site.in_use(0..2)), (CKR_OK, 0));
+    let mut second = site.program(&client);
+    assert_eq!(second.number("call 1"), CKR_OK);
+    second.kill();
+    soon("a command passes it over too", || {
+        let listed = strongroom(&client, &["key", "list"]).envs(site.environment.clone()).output();
+        listed.expect("the command").status.success()
+    });
+}
+
 /// One after the other, these addresses would take 12 seconds.
 #[test]
 fn silent_addresses_delay_a_command_only_briefly() {

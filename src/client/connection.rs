@@ -292,6 +292,7 @@ impl Service {
         }
         let (place, begun) = (&self.address, Instant::now());
         let Err(error) = self.dialer.dial(place, Target::Any(Need::Urgent), self.times(false, manner)) else {
+            self.breaker.accepted();
             return true;
         };
         // Programs that look for tokens first never get to a call that would log it.
@@ -518,13 +519,7 @@ impl Service {
         target: Target,
         times: Times,
     ) -> io::Result<(Application, Line)> {
-        let stream = self.dialer.dial(&self.address, target, times)?;
-        let peer = self.address.host().zip(stream.peer());
-        let greeted = self.greet(application, stream);
-        if let (Err(_), Some((host, peer))) = (&greeted, peer) {
-            resolver::demote(host, peer);
-        }
-        greeted
+        self.dialer.dial_and_greet(&self.address, target, times, |stream| self.greet(application, stream?))
     }
 
     fn greet(&self, application: Application, stream: Stream) -> io::Result<(Application, Line)> {

@@ -91,6 +91,30 @@ impl Dialer {
         }
     }
 
+    /// Dials, and lets `greet` finish the connection. A host that is full, or does not know this client yet, refuses only then.
+    /// So the other addresses of its name are tried too.
+    pub fn dial_and_greet<T, E>(
+        &self,
+        address: &Address,
+        target: Target,
+        times: Times,
+        greet: impl Fn(io::Result<Stream>) -> Result<T, E>,
+    ) -> Result<T, E> {
+        let mut refused = Vec::new();
+        loop {
+            let dialed = self.dial(address, target, times);
+            let peer = address.host().zip(dialed.as_ref().ok().and_then(Stream::peer));
+            let greeted = greet(dialed);
+            let (Err(_), Some((host, peer))) = (&greeted, peer) else { return greeted };
+            resolver::demote(host, peer);
+            let is_last = refused.contains(&peer) || refused.len() + 1 >= resolver::cached(host).len();
+            if is_last || matches!(target, Target::Pinned(_)) {
+                return greeted;
+            }
+            refused.push(peer);
+        }
+    }
+
     /// Tries the cached addresses of a name. If they fail and no other host can serve, looks for new ones.
     fn host(&self, host: &str, need: Need, times: Times) -> io::Result<Stream> {
         let mut addresses = resolver::addresses(host, need)?;

@@ -116,7 +116,9 @@ impl Hosts {
     /// program that initializes during one must see the token as absent, or NSS disables the slot for good.
     pub fn is_present(&self) -> bool {
         // Programs ask often, and an unreachable host would delay them each time.
-        self.dialer.slot.is_at_hosts() && self.is_expected() || self.is_there() || self.is_expected()
+        self.dialer.slot.is_at_hosts() && self.is_expected()
+            || self.is_there()
+            || self.is_expected() && !self.breaker.has_failed_for_long()
     }
 
     /// Whether calls should wait for a service: one has answered before, and the circuit breaker is closed.

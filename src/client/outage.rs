@@ -30,6 +30,8 @@ pub(crate) struct Record {
     slot: RemoteSlot,
     flags: Arc<Flags>,
     outage: Option<Outage>,
+    /// The first failure since a service last answered. Unlike `outage`, it does not become stale.
+    first_failure: Option<Instant>,
 }
 
 #[derive(Default)]
@@ -77,9 +79,9 @@ impl Outage {
         !self.is_open && now > self.last_failure + MAX_WAIT
     }
 
-    fn back_off(&mut self, cost: Duration) {
+    fn back_off(&mut self, cost: Duration, max_pause: Duration) {
         let pause = if self.is_cheap { Duration::ZERO } else { cost * self.backoff_factor };
-        self.next_probe = Instant::now() + pause.min(MAX_PROBE_INTERVAL);
+        self.next_probe = Instant::now() + pause.min(max_pause);
         self.backoff_factor = (self.backoff_factor * 2).min(BACKOFF_FACTORS.1);
     }
 }
@@ -110,7 +112,7 @@ impl Breaker {
     pub fn of(slot: &RemoteSlot) -> Breaker {
         let (slot, mut records) = (RemoteSlot { id: 0, ..slot.clone() }, lock());
         let index = records.iter().position(|record| record.slot == slot).unwrap_or_else(|| {
-            records.push(Record { slot, flags: Arc::default(), outage: None });
+            records.push(Record { slot, flags: Arc::default(), outage: None, first_failure: None });
             records.len() - 1
         });
         Breaker { index, flags: Arc::clone(&records[index].flags) }
@@ -151,16 +153,33 @@ impl Breaker {
     /// A service has answered.
     pub fn succeeded(&self) {
         if self.is_failing() || !self.has_answered() {
-            let mut records = lock();
-            records[self.index].outage = None;
             self.flags.has_answered.store(true, Ordering::Relaxed);
-            self.flags.is_failing.store(false, Ordering::Relaxed);
+            self.close();
         }
+    }
+
+    /// A socket has accepted a connection. That ends an outage in which it refused them, but not one in which its service hung.
+    pub fn accepted(&self) {
+        if self.with_outage(|outage| outage.is_cheap) == Some(true) {
+            self.close();
+        }
+    }
+
+    fn close(&self) {
+        let record = &mut lock()[self.index];
+        (record.outage, record.first_failure) = (None, None);
+        self.flags.is_failing.store(false, Ordering::Relaxed);
+    }
+
+    /// Whether no service has answered since a failure that is longer ago than calls wait.
+    pub fn has_failed_for_long(&self) -> bool {
+        lock()[self.index].first_failure.is_some_and(|since| since.elapsed() >= MAX_WAIT)
     }
 
     /// A host has failed, after the client had waited for it from `since` on. `is_local`: it is on this machine.
     pub fn failed(&self, host: usize, since: Instant, is_local: bool) {
         let (now, record) = (Instant::now(), &mut lock()[self.index]);
+        record.first_failure.get_or_insert(since);
         record.outage.take_if(|outage| outage.is_stale(since));
         let outage = record.outage.get_or_insert_with(|| Outage::new(since));
         self.flags.is_failing.store(true, Ordering::Relaxed);
@@ -170,10 +189,11 @@ impl Breaker {
         if !outage.is_open {
             let have_all_failed = outage.failed.count_ones() as usize == record.slot.service.len();
             outage.is_open = have_all_failed && (!self.has_answered() || now >= outage.since + MAX_WAIT);
-            outage.next_long_probe = now + LONG_PROBE_INTERVAL;
+            (outage.next_probe, outage.next_long_probe) = (now, now + LONG_PROBE_INTERVAL);
         } else if outage.reachable & 1 << host != 0 {
             outage.reachable &= !(1 << host);
-            outage.back_off(now - since);
+            // A host that passes probes and then hangs costs seconds each time.
+            outage.back_off(now - since, MAX_WAIT);
         }
     }
 
@@ -190,7 +210,10 @@ impl Breaker {
                 return Admission::Probe(PROBE_TIMEOUT);
             }
             // Keeps other threads from probing. It is a time and not a flag, because a forked child lacks the probing thread.
-            outage.next_probe = now + MAX_PROBE_INTERVAL;
+            // If nobody has probed for long, the outage may be over, and concurrent calls must not fail for one probe.
+            if now < outage.next_probe + MAX_PROBE_INTERVAL {
+                outage.next_probe = now + MAX_PROBE_INTERVAL;
+            }
             if now < outage.next_long_probe {
                 return Admission::Probe(PROBE_TIMEOUT);
             }
@@ -206,7 +229,7 @@ impl Breaker {
             outage.reachable = reachable;
             if reachable == 0 {
                 outage.is_cheap = is_local && cost < PROBE_TIMEOUT;
-                outage.back_off(cost);
+                outage.back_off(cost, MAX_PROBE_INTERVAL);
             }
         });
     }
@@ -238,6 +261,27 @@ mod tests {
         assert!(matches!(breaker.admit(), Admission::Only(0)));
         breaker.succeeded();
         assert!(matches!(breaker.admit(), Admission::All));
+    }
+
+    #[test]
+    fn after_an_idle_time_no_caller_fails_for_the_probe_of_another() {
+        let breaker = breaker("idle");
+        (0..2).for_each(|host| breaker.failed(host, Instant::now() - MAX_WAIT, false));
+        breaker.with_outage(|outage| outage.next_probe -= MAX_WAIT);
+        assert!(matches!([breaker.admit(), breaker.admit()], [Admission::Probe(_), Admission::Probe(_)]));
+        breaker.probed(0, PROBE_TIMEOUT, false);
+        assert!(matches!(breaker.admit(), Admission::Only(0)));
+    }
+
+    #[test]
+    fn a_socket_that_accepts_again_ends_an_outage_of_refusals_only() {
+        let breaker = breaker("accepts");
+        breaker.failed(0, Instant::now() - MAX_WAIT, true);
+        breaker.accepted();
+        assert!(breaker.has_failed_for_long());
+        breaker.failed(0, Instant::now(), true);
+        breaker.accepted();
+        assert!(!breaker.has_failed_for_long() && !breaker.is_failing());
     }
 
     #[test]

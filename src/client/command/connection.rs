@@ -74,14 +74,12 @@ impl Connection {
             Address::Unix(_) => Times::of_socket(alive::START),
             Address::Tls(_) => Times::ONE_OF_SEVERAL,
         };
-        let mut stream =
-            dialer.dial(address, Target::Any(Need::Urgent), times).map_err(Unreached::NoService)?;
-        let mut first = [FIRST];
-        stream.write_all(&first)?;
-        stream.read_exact(&mut first)?;
-        if first != [FIRST] {
-            return Err(Unreached::Older);
-        }
+        let mut stream = dialer.dial_and_greet(address, Target::Any(Need::Urgent), times, |dialed| {
+            let (mut stream, mut first) = (dialed.map_err(Unreached::NoService)?, [FIRST]);
+            stream.write_all(&first)?;
+            stream.read_exact(&mut first)?;
+            if first == [FIRST] { Ok(stream) } else { Err(Unreached::Older) }
+        })?;
         dial::greeted(&mut stream, address)?;
         // From here on, no other host can take this one's place.
         stream.allow(alive::ANSWER);
