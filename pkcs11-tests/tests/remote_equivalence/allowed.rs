@@ -5,9 +5,10 @@ use crate::model::{Model, Operation};
 use crate::step::{Outcome, Step};
 
 /// Each row's identifier, and how the test deals with it.
-pub const ROWS: [(&str, &str); 11] = [
+pub const ROWS: [(&str, &str); 12] = [
     ("handles", "sessions and objects are compared by their names"),
     ("late-error", "not produced: no other process changes a key"),
+    ("lost-login", "not produced: no other process ends a login"),
     (LONG_OPERATION, "tolerated by `tolerance`; the token never chooses an IV here"),
     (REAUTHENTICATION, "tolerated by `tolerance`"),
     (LOST_KEY, "tolerated by `tolerance`, and for `orphaned_copy`"),
