@@ -3,7 +3,6 @@
 //! nobody reads.
 
 use crate::lock::locked;
-use crate::{outage, resolver};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, RawFd};
 use std::sync::{Mutex, MutexGuard};
@@ -19,15 +18,8 @@ pub struct Descriptor {
 
 static OPEN: Mutex<Vec<Descriptor>> = Mutex::new(Vec::new());
 
-/// The client's process-wide state, locked during a fork, so that the child finds it complete and unlocked.
-pub struct ForkGuard {
-    _open: MutexGuard<'static, Vec<Descriptor>>,
-    _names: MutexGuard<'static, Vec<resolver::Name>>,
-    _outages: MutexGuard<'static, Vec<outage::Record>>,
-}
-
-pub fn fork_guard() -> ForkGuard {
-    ForkGuard { _open: locked(&OPEN), _names: resolver::lock(), _outages: outage::lock() }
+pub(crate) fn lock() -> MutexGuard<'static, Vec<Descriptor>> {
+    locked(&OPEN)
 }
 
 /// In a forked child: the descriptors that it inherited and must close.

@@ -17,6 +17,7 @@
 //! | `recovery`, `replay` | rebuild that state at a host after a restart, a failover or a fork |
 //! | `command` | the protocol of the command `strongroom`, with its connection |
 //! | `windows/` | what is different there |
+//! | `fork` | the process-wide locks that a fork holds |
 //! | `error`, `lock`, `descriptors`, `text` | error codes, the order of locks, open sockets, text files. They are here because both ends need them |
 #![forbid(unsafe_code)]
 
@@ -55,6 +56,8 @@ mod changes;
 mod connection;
 #[cfg(unix)]
 pub mod descriptors;
+#[cfg(unix)]
+pub mod fork;
 #[cfg(unix)]
 pub mod function;
 #[cfg(unix)]

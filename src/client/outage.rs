@@ -23,7 +23,7 @@ const MAX_PROBE_INTERVAL: Duration = Duration::from_secs(5);
 const LONG_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 const LONG_PROBE_INTERVAL: Duration = Duration::from_secs(30);
 
-/// A leaf lock, which calls take only after a failure. A fork holds it (`descriptors::fork_guard`).
+/// A leaf lock, which calls take only after a failure. A fork holds it (`fork::guard`).
 static SLOTS: Mutex<Vec<Record>> = Mutex::new(Vec::new());
 
 pub(crate) struct Record {

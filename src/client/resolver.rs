@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 #[cfg(unix)]
 const SLOW_LOOKUP: Duration = Duration::from_millis(500);
 
-/// Never held during a lookup. A fork holds it (`descriptors::fork_guard`).
+/// Never held during a lookup. A fork holds it (`fork::guard`).
 static CACHE: Mutex<Vec<Name>> = Mutex::new(Vec::new());
 
 /// Runs a lookup with a shorter timeout than the system's.

@@ -21,7 +21,7 @@ struct Held {
     _passwords: argon2id::ForkGuard,
     _claims: one_copy::ForkGuard,
     _locks: process_lock::ForkGuard,
-    _descriptors: descriptors::ForkGuard,
+    _client: strongroom_client::fork::ForkGuard,
     _gate: ForkGuard<'static, ()>,
     _tokens: Vec<ForkGuards<'static>>,
     _counts: Vec<ForkGuard<'static, SessionCounts>>,
@@ -50,14 +50,14 @@ impl Library {
         let gate = GATE.write_for_fork();
         tokens.iter().for_each(ForkGuards::suspend);
         let (copies, locks) = (one_copy::fork_guard(), process_lock::fork_guard());
-        let (descriptors, passwords) = (descriptors::fork_guard(), argon2id::fork_guard());
+        let (client, passwords) = (strongroom_client::fork::guard(), argon2id::fork_guard());
         let held = Held {
             // Nothing allocates from here on.
             _memory: guarded::fork_guard(),
             _passwords: passwords,
             _claims: copies,
             _locks: locks,
-            _descriptors: descriptors,
+            _client: client,
             _gate: gate,
             _tokens: tokens,
             _counts: counts,
