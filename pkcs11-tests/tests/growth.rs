@@ -21,6 +21,8 @@ use std::time::{Duration, Instant};
 /// The most that ten times the size may cost. Linear work costs ten times as much; work that looks at everything for
 /// each item costs a hundred times.
 const MOST: u32 = 16;
+/// The same for a service. Its time has no fixed cost of starting a process, and the smaller one is only some 20 ms.
+const MOST_AT_SERVICE: u32 = 32;
 /// Processor time of a release build for each key, user or entry that a list shows.
 const EACH: Duration = Duration::from_micros(100);
 
@@ -259,17 +261,18 @@ fn check_instructions(counts: [[u64; 4]; 2]) {
 #[test]
 fn lists_and_searches_grow_with_their_results() {
     let (mut at_service, mut instructions) = (Vec::new(), Vec::new());
-    let mut times = lists(10_000, 600, &mut |module, config, keys| {
+    let times = lists(10_000, 600, &mut |module, config, keys| {
         instructions.push(count_instructions(config));
         at_service.push(through_a_service(module, config, keys));
     });
     check_instructions([instructions[0], instructions[1]]);
-    for (place, name) in ["searches at a service", "key list at a service"].into_iter().enumerate() {
-        times.push((name.into(), [at_service[0][place], at_service[1][place]]));
-    }
-    for (name, [tenth, all]) in times {
+    let check = |name: &str, [tenth, all]: [Duration; 2], most: u32| {
         println!("{name}: {tenth:?}, then {all:?}");
-        assert!(all < tenth * MOST, "{name}: {tenth:?} for a tenth, {all:?} for all");
+        assert!(all < tenth * most, "{name}: {tenth:?} for a tenth, {all:?} for all");
+    };
+    times.into_iter().for_each(|(name, times)| check(&name, times, MOST));
+    for (place, name) in ["searches at a service", "key list at a service"].into_iter().enumerate() {
+        check(name, [at_service[0][place], at_service[1][place]], MOST_AT_SERVICE);
     }
 }
 
