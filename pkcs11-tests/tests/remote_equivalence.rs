@@ -6,11 +6,13 @@
 //!
 //! | variable | effect |
 //! |---|---|
-//! | `EQUIVALENCE_SECONDS=N` | after the fixed seeds, goes on with further ones until N seconds have passed |
+//! | `EQUIVALENCE_SEEDS=N` | runs N seeds; default 3 |
+//! | `EQUIVALENCE_SECONDS=N` | then continues with further ones until N seconds have passed |
+//! | `EQUIVALENCE_FIRST_SEED=N` | begins with this seed; default 0 |
 //! | `EQUIVALENCE_SEED=N` | runs only this seed |
 //! | `EQUIVALENCE_TARGETS=socket,hosts` | the slots to compare with the local one; `local` checks the test itself |
 //! | `EQUIVALENCE_WITHOUT=fork,search` | leaves out actions of `generator.rs`, or `threads` or `mistakes` |
-//! | `EQUIVALENCE_FAILURES=N` | goes on until N different failures are found; default 1 |
+//! | `EQUIVALENCE_FAILURES=N` | continues until N different failures are found; default 1 |
 //! | `EQUIVALENCE_SHRINK_SECONDS=N` | the time limit for shrinking each failure; default 60 |
 //! | `EQUIVALENCE_SCENARIOS=FILE` | replays the sequences in this file instead of `scenarios.txt` |
 
@@ -78,7 +80,8 @@ fn random_calls_have_the_same_outcomes_through_a_service() {
         return;
     }
     let deadline = Instant::now() + Duration::from_secs(setting("EQUIVALENCE_SECONDS", 0));
-    let seeds = (0..).take_while(|seed| *seed < FIXED_SEEDS || Instant::now() < deadline);
+    let (first, count) = (setting("EQUIVALENCE_FIRST_SEED", 0), setting("EQUIVALENCE_SEEDS", FIXED_SEEDS));
+    let seeds = (first..).take_while(|seed| *seed < first + count || Instant::now() < deadline);
     let coverage = explore(&mut targets, seeds);
     print_coverage(&coverage);
     assert!(coverage["CKR_OK"] * 10 >= coverage["steps"] * 6, "fewer than 60% of the calls succeed");

@@ -58,12 +58,19 @@ pub fn tolerance(model: &Model, step: &Step, local: &Outcome, remote: &Outcome) 
     // An operation that has ended does not block the next one, and cannot be saved.
     let shows_end = step.begins_operation() && (local, remote) == ("CKR_OPERATION_ACTIVE", "CKR_OK")
         || is_saving && remote == "CKR_OPERATION_NOT_INITIALIZED";
+    let wants_pin_again = is_context_login
+        && local == "CKR_OPERATION_NOT_INITIALIZED"
+        && ["CKR_OK", "CKR_PIN_INCORRECT"].contains(&remote);
     let purposes = step.purposes();
     let operations = model.sessions.get(step.get("session"))?.operations.iter();
     let concerned =
         operations.filter(|(purpose, _)| is_context_login || is_saving || purposes.contains(purpose));
     let mut losses = concerned.flat_map(|(_, operation)| losses(operation));
-    losses.find(|(_, codes)| shows_end || codes.contains(&remote)).map(|(row, _)| row)
+    losses
+        .find(|(row, codes)| {
+            shows_end || codes.contains(&remote) || wants_pin_again && *row == REAUTHENTICATION
+        })
+        .map(|(row, _)| row)
 }
 
 /// The rows by which an operation may have ended, each with its return codes.
