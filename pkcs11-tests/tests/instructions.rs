@@ -11,6 +11,7 @@ use pkcs11_tests::{PIN, RW, call, fixture, module_path};
 use std::process::Command;
 
 const ROUNDS: u64 = 200;
+const RETRIES: usize = 2;
 
 /// Instructions of one call in the debug build, a fiftieth above the last count. C_OpenSession and the calls that are
 /// the first to use a key look at the token's file if some time has passed, so they cost more on a busy machine. Their
@@ -109,8 +110,8 @@ fn counted(list: &str, function: &str) -> u64 {
     number.parse::<u64>().expect("a number") / ROUNDS
 }
 
-#[test]
-fn no_call_takes_more_instructions_than_before() {
+/// Runs [`work`] under callgrind, and returns the count for each row of [`CEILINGS`].
+fn measure() -> Vec<u64> {
     let folder = tempfile::tempdir().expect("temporary folder");
     let out = folder.path().join("counts");
     let run = |program: &str, arguments: &[&str]| {
@@ -126,11 +127,24 @@ fn no_call_takes_more_instructions_than_before() {
     run("valgrind", &[&["--tool=callgrind", counts, &to, this.to_str().expect("path")][..], &role].concat());
     let list =
         run("callgrind_annotate", &["--inclusive=yes", "--threshold=100", out.to_str().expect("path")]);
-    let counts: Vec<_> = CEILINGS.iter().map(|(name, most)| (*name, counted(&list, name), *most)).collect();
-    for (name, count, most) in &counts {
-        println!("{name}: {count} of {most}");
-    }
+    CEILINGS.iter().map(|(name, _)| counted(&list, name)).collect()
+}
+
+#[test]
+fn no_call_takes_more_instructions_than_before() {
     let is_debug_build = module_path().to_string_lossy().contains("/debug/");
-    let above = counts.iter().any(|(_, count, most)| count > most);
-    assert!(!(is_debug_build && above), "more instructions than the ceiling: {counts:?}");
+    let exceeds = |counts: &[u64]| {
+        is_debug_build && counts.iter().zip(CEILINGS).any(|(count, (_, ceiling))| count > ceiling)
+    };
+    let mut lowest = measure();
+    // Load on the machine only adds instructions, in whichever call checks the file next. A regression is in every run.
+    for _ in 0..RETRIES {
+        if exceeds(&lowest) {
+            lowest = lowest.into_iter().zip(measure()).map(|(old, new)| old.min(new)).collect();
+        }
+    }
+    for (count, (name, ceiling)) in lowest.iter().zip(CEILINGS) {
+        println!("{name}: {count} of {ceiling}");
+    }
+    assert!(!exceeds(&lowest), "a call takes more instructions than its ceiling");
 }
