@@ -88,7 +88,6 @@ impl Watch {
     }
 
     /// The address at the other end of a TCP connection.
-    #[cfg(unix)]
     pub fn peer(&self) -> Option<SocketAddr> {
         match self.place {
             Place::Socket(_) => None,

@@ -126,7 +126,6 @@ impl Stream {
     }
 
     /// The address at the other end of a client's TCP connection.
-    #[cfg(unix)]
     pub(crate) fn peer(&self) -> Option<std::net::SocketAddr> {
         self.wire.watch.as_ref()?.peer()
     }
