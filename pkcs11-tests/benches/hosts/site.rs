@@ -42,9 +42,10 @@ impl Site {
     pub fn host_on(&self, processor: usize) -> Host {
         let host = Host::start(&self.config);
         let numbers = [processor.to_string(), host.service().process().to_string()];
-        let held =
-            Command::new("taskset").args(["--all-tasks", "--cpu-list", "--pid"]).args(numbers).output();
-        assert!(held.expect("taskset").status.success(), "the host is not held to its processor");
+        let pin = || Command::new("taskset").args(["-a", "-c", "-p"]).args(&numbers).output();
+        // taskset fails if one of the threads that it has listed exits.
+        let is_pinned = (0..10).any(|_| pin().expect("taskset").status.success());
+        assert!(is_pinned, "the host is not held to its processor");
         host
     }
 
