@@ -3,11 +3,18 @@
 //! Each page has a folder, a home and a token of its own. In its `console` blocks, bash runs each line `$ …`; an
 //! `export` lasts to the page's end. Below the line stand its standard output and error, and `? N` if the exit code N
 //! is not 0. `SNAPSHOTS=overwrite cargo test -p pkcs11-tests --test transcripts` writes the pages anew.
+//!
+//! The pages of each released build, in `released/COMMIT/transcripts/`, run too: scripts that were written for it must
+//! keep working. `released/differences.txt` lists each exception with its reason.
+
+mod released_scripts;
 
 use pkcs11_tests::{module_path, tool_path};
 use snapbox::{Assert, Data, Redactions};
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::{Arc, Mutex, OnceLock};
 
 /// A page that is being run.
 struct Page {
@@ -53,47 +60,94 @@ impl Page {
             code => format!("{said}? {}\n", code.map_or("killed".into(), |code| code.to_string())),
         }
     }
-
-    /// The page with the present output of its commands.
-    fn replayed(&mut self, text: &str) -> String {
-        let (mut out, mut console, mut lines) = (String::new(), false, text.lines().peekable());
-        while let Some(line) = lines.next() {
-            let command = line.strip_prefix("$ ").filter(|_| console);
-            if line.starts_with("```") {
-                console = line == "```console";
-            }
-            if console && command.is_none() && !line.starts_with("```") {
-                // Skips the old output, up to the next command.
-                continue;
-            }
-            out += &format!("{line}\n");
-            let Some(command) = command else { continue };
-            let mut command = command.to_owned();
-            while command.ends_with('\\') {
-                let more = lines.next().expect("a line goes on");
-                out += &format!("{more}\n");
-                command = format!("{}{}", command.trim_end_matches('\\'), more);
-            }
-            out += &self.run(&command);
-        }
-        out
-    }
 }
 
-fn pages() -> Vec<PathBuf> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/transcripts");
-    let entries = std::fs::read_dir(folder).expect("transcripts").map(|entry| entry.expect("entry").path());
-    let mut pages: Vec<_> = entries.filter(|path| path.extension().is_some_and(|e| e == "md")).collect();
-    pages.sort();
+/// The present output of each command of a page. Many pages have the same commands in several releases, and run only once.
+fn outputs(parts: &[Part<'_>]) -> Vec<String> {
+    type Outputs = Arc<OnceLock<Vec<String>>>;
+    static BY_COMMANDS: Mutex<BTreeMap<Vec<String>, Outputs>> = Mutex::new(BTreeMap::new());
+    let lines: Vec<_> = commands(parts).map(|command| command.joined.clone()).collect();
+    let outputs = Arc::clone(BY_COMMANDS.lock().expect("the cache").entry(lines.clone()).or_default());
+    let run = || {
+        let mut page = Page::new();
+        lines.iter().map(|line| page.run(line)).collect()
+    };
+    outputs.get_or_init(run).clone()
+}
+
+/// The page with the present output of its commands.
+fn replayed(text: &str) -> String {
+    let parts = parse(text);
+    let mut outputs = outputs(&parts).into_iter();
+    let replay = |part| match part {
+        Part::Text(line) => format!("{line}\n"),
+        Part::Command(command) => command.source + &outputs.next().expect("an output for each command"),
+    };
+    parts.into_iter().map(replay).collect()
+}
+
+enum Part<'a> {
+    Text(&'a str),
+    Command(Recorded),
+}
+
+/// A command of a page, with the output that the page shows.
+struct Recorded {
+    line_number: usize,
+    /// Its lines as the page has them.
+    source: String,
+    /// The same as one line, without the prompt.
+    joined: String,
+    output: String,
+}
+
+fn parse(text: &str) -> Vec<Part<'_>> {
+    let (mut parts, mut console, mut lines) = (Vec::new(), false, text.lines().zip(1..));
+    while let Some((line, line_number)) = lines.next() {
+        if line.starts_with("```") || !console {
+            console = line == "```console";
+            parts.push(Part::Text(line));
+        } else if let Some(command) = line.strip_prefix("$ ") {
+            let (mut source, mut joined) = (format!("{line}\n"), command.to_owned());
+            while joined.ends_with('\\') {
+                let (more, _) = lines.next().expect("a line goes on");
+                source += &format!("{more}\n");
+                joined = format!("{}{more}", joined.trim_end_matches('\\'));
+            }
+            parts.push(Part::Command(Recorded { line_number, source, joined, output: String::new() }));
+        } else if let Some(Part::Command(command)) = parts.last_mut() {
+            command.output += &format!("{line}\n");
+        }
+    }
+    parts
+}
+
+fn commands<'a>(parts: &'a [Part<'_>]) -> impl Iterator<Item = &'a Recorded> {
+    parts.iter().filter_map(|part| if let Part::Command(command) = part { Some(command) } else { None })
+}
+
+fn sorted_entries(folder: &Path) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(folder).unwrap_or_else(|error| panic!("{}: {error}", folder.display()));
+    let mut paths: Vec<_> = entries.map(|entry| entry.expect("entry").path()).collect();
+    paths.sort();
+    paths
+}
+
+fn pages(folder: &Path) -> Vec<PathBuf> {
+    let mut pages = sorted_entries(folder);
+    pages.retain(|path| path.extension().is_some_and(|e| e == "md"));
     assert!(pages.len() > 3, "only {} pages: the walk has gone blind", pages.len());
     pages
 }
 
-#[test]
-fn the_pages_say_what_happens() {
-    // `strongroom login` needs the first process of its session, and in a container that may be outside. The call fails only
-    // for the first process of a group, whose session is here.
+/// `strongroom login` needs the first process of its session, and in a container that may be outside. The call fails only
+/// for the first process of a group, whose session is here.
+fn start_session() {
     let _ = rustix::process::setsid();
+}
+
+/// Placeholders for what differs from run to run.
+fn redactions() -> Redactions {
     let mut redactions = Redactions::new();
     let changing = [
         ("[ID]", r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"),
@@ -115,12 +169,62 @@ fn the_pages_say_what_happens() {
     }
     let module = module_path().canonicalize().expect("the module: build it first");
     redactions.insert("[MODULE]", module).expect("placeholder");
-    let assert = Assert::new().action_env("SNAPSHOTS").redact_with(redactions).normalize_paths(false);
-    for path in pages() {
+    redactions
+}
+
+#[test]
+fn the_pages_say_what_happens() {
+    start_session();
+    let assert = Assert::new().action_env("SNAPSHOTS").redact_with(redactions()).normalize_paths(false);
+    for path in pages(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/transcripts")) {
         let page = Data::read_from(&path, None);
         let text = page.render().expect("text");
-        let said = Page::new().replayed(&text);
+        let said = replayed(&text);
         assert!(text.contains("\n$ strongroom"), "{}: no command", path.display());
         assert.eq(said, page);
     }
+}
+
+/// Runs a page of a released build. Returns each difference as `differences.txt` lists it, with details for a failure.
+fn differences_of(release: &str, path: &Path, redactions: &Redactions) -> Vec<(String, String)> {
+    let text = std::fs::read_to_string(path).expect("a page");
+    let name = path.file_name().expect("a name").display();
+    let (parts, mut found) = (parse(&text), Vec::new());
+    for (Recorded { line_number, source, joined, output }, today) in commands(&parts).zip(outputs(&parts)) {
+        let today = redactions.redact(&today);
+        for difference in released_scripts::differences(joined, &redactions.redact(output), &today) {
+            let details = format!("{source}--- {release}\n{output}--- today\n{today}");
+            found.push((format!("{release} {name}:{line_number} {difference}"), details));
+        }
+    }
+    found
+}
+
+#[test]
+fn scripts_of_released_builds_keep_working() {
+    start_session();
+    let (folder, redactions) = (Path::new(env!("CARGO_MANIFEST_DIR")).join("released"), redactions());
+    let releases: Vec<_> = sorted_entries(&folder).into_iter().filter(|path| path.is_dir()).collect();
+    assert!(releases.len() >= 3, "only these released builds: {releases:?}");
+    let play = |release: &Path| -> Vec<_> {
+        let commit = release.file_name().and_then(|name| name.to_str()).expect("a commit");
+        let pages = pages(&release.join("transcripts"));
+        pages.iter().flat_map(|page| differences_of(commit, page, &redactions)).collect()
+    };
+    let found: BTreeMap<_, _> = std::thread::scope(|scope| {
+        let threads: Vec<_> = releases.iter().map(|release| scope.spawn(|| play(release))).collect();
+        threads.into_iter().flat_map(|thread| thread.join().expect("a release's pages")).collect()
+    });
+    let list = std::fs::read_to_string(folder.join("differences.txt")).expect("the list of differences");
+    let listed = released_scripts::listed(&list);
+    let unlisted: Vec<_> = found.iter().filter(|(difference, _)| !listed.contains(*difference)).collect();
+    unlisted.iter().for_each(|(difference, details)| println!("{difference}\n{details}"));
+    let stale: Vec<_> = listed.iter().filter(|difference| !found.contains_key(*difference)).collect();
+    stale.iter().for_each(|difference| println!("Listed, but no longer occurs: {difference}"));
+    assert!(
+        unlisted.is_empty() && stale.is_empty(),
+        "released/differences.txt lacks {} differences, and lists {} that no longer occur",
+        unlisted.len(),
+        stale.len()
+    );
 }

@@ -1,0 +1,152 @@
+//! Compares what a command printed in a released build's transcript with what it prints today.
+//!
+//! | output | must stay | may change |
+//! |---|---|---|
+//! | exit code, names of PKCS#11 errors | all | |
+//! | JSON, also fragments that `grep -o` cut out | each field and its value | added fields, sentences |
+//! | tables and records, which show the effects of earlier commands | each row's values; a table's number of rows | added columns and fields, order of rows, sentences |
+//! | sentences, `--help` | | all |
+//! | anything else, such as a digest or OpenSSL's output | each line | added lines |
+
+use regex::Regex;
+use serde_json::Value;
+use std::collections::BTreeSet;
+use std::sync::LazyLock;
+
+/// Text of more words than this is a sentence, whose wording is not promised.
+const MAX_WORDS_OF_VALUE: usize = 4;
+
+/// How the last line of a failure's message begins.
+const ADVICE: &str = "What to do: ";
+
+static PKCS11_ERROR: LazyLock<Regex> = LazyLock::new(|| Regex::new(r"\bCKR_[A-Z_]+").expect("a pattern"));
+
+/// What a script would miss in today's output. Each difference quotes only the released output, so that its text does
+/// not depend on today's wording.
+pub fn differences(command: &str, released: &str, today: &str) -> Vec<String> {
+    let ((released, old_code), (today, new_code)) = (split_exit_code(released), split_exit_code(today));
+    if old_code != new_code {
+        return vec![format!("exit code {old_code} is now {new_code}")];
+    }
+    // In a pipeline the exit code is another program's, and only the message shows a failure.
+    if old_code == "0" && today.contains(ADVICE) && !released.contains(ADVICE) {
+        return vec!["fails now".to_owned()];
+    }
+    if command.contains("--help") {
+        return Vec::new();
+    }
+    let errors = |text| PKCS11_ERROR.find_iter(text).map(|name| name.as_str()).collect::<BTreeSet<_>>();
+    let mut found: Vec<_> =
+        errors(released).difference(&errors(today)).map(|name| format!("no {name}")).collect();
+    let mut unmatched: Vec<_> = today.lines().filter(|line| !is_message(line)).collect();
+    let mut missing_lines = 0;
+    for line in released.lines().filter(|line| !is_message(line)) {
+        match unmatched.iter().position(|candidate| line_is_kept(line, candidate)) {
+            Some(position) => drop(unmatched.remove(position)),
+            None => {
+                missing_lines += 1;
+                found.push(format!("no line: {}", values(line).join(" | ")));
+            }
+        }
+    }
+    // A new check of `doctor` is like an added field. If it finds a fault, the exit code shows it.
+    let lists_objects = released.lines().any(is_table_header) && !command.contains("doctor");
+    if lists_objects && unmatched.len() > missing_lines {
+        found.push("more rows".to_owned());
+    }
+    found
+}
+
+fn split_exit_code(output: &str) -> (&str, &str) {
+    let last = output.lines().next_back().unwrap_or_default();
+    match last.strip_prefix("? ") {
+        Some(code) => (&output[..output.trim_end().len() - last.len()], code),
+        None => (output, "0"),
+    }
+}
+
+fn is_sentence(text: &str) -> bool {
+    text.contains(' ') && (text.ends_with('.') || text.split(' ').count() > MAX_WORDS_OF_VALUE)
+}
+
+/// Whether a line is only for people.
+fn is_message(line: &str) -> bool {
+    let is_error = ["strongroom: ", "error: ", ADVICE].iter().any(|start| line.starts_with(start));
+    is_error || json(line).is_none() && values(line).is_empty()
+}
+
+fn is_table_header(line: &str) -> bool {
+    line.contains("  ") && line.chars().all(|letter| letter.is_ascii_uppercase() || letter == ' ')
+}
+
+/// The cells of a line, without sentences. An entry of the audit log loses its number, which each new event shifts.
+fn values(line: &str) -> Vec<&str> {
+    if json(line).is_some() {
+        return vec![line];
+    }
+    let mut cells: Vec<_> = line.split("  ").map(str::trim).filter(|cell| !cell.is_empty()).collect();
+    if line.starts_with(' ') && cells.get(1) == Some(&"[TIME]") {
+        cells.remove(0);
+    }
+    cells.retain(|cell| !is_sentence(cell));
+    cells
+}
+
+/// A JSON object, or members of one without the braces.
+fn json(line: &str) -> Option<Value> {
+    let whole = serde_json::from_str(line).ok().filter(Value::is_object);
+    whole.or_else(|| serde_json::from_str(&format!("{{{line}}}")).ok().filter(|_| line.starts_with('"')))
+}
+
+fn line_is_kept(released: &str, today: &str) -> bool {
+    if let Some(released) = json(released) {
+        return json(today).is_some_and(|today| json_is_kept(&released, &today));
+    }
+    let mut today = values(today).into_iter();
+    values(released).iter().all(|value| today.any(|candidate| candidate == *value))
+}
+
+fn json_is_kept(released: &Value, today: &Value) -> bool {
+    match (released, today) {
+        (Value::Object(released), Value::Object(today)) => {
+            released.iter().all(|(name, value)| today.get(name).is_some_and(|now| json_is_kept(value, now)))
+        }
+        (Value::Array(released), Value::Array(today)) => {
+            released.len() == today.len()
+                && released.iter().zip(today).all(|(old, new)| json_is_kept(old, new))
+        }
+        (Value::String(released), Value::String(_)) if is_sentence(released) => true,
+        _ => released == today,
+    }
+}
+
+/// Reads the list of known differences: paragraphs of a reason, in lines that begin with `#`, and its differences.
+pub fn listed(text: &str) -> BTreeSet<String> {
+    let mut listed = BTreeSet::new();
+    for paragraph in text.split("\n\n") {
+        assert!(paragraph.starts_with("# "), "differences without a reason:\n{paragraph}");
+        listed.extend(paragraph.lines().filter(|line| !line.starts_with('#')).map(str::to_owned));
+    }
+    listed
+}
+
+#[test]
+fn only_what_a_script_relies_on_is_a_difference() {
+    let table = "LABEL  STATE\nweb    in use\n";
+    let cases = [
+        ("web is made.\n", "Created the key web.\nstrongroom: a warning\n", None),
+        ("web is made.\n", "strongroom: No.\n? 1\n", Some("exit code 0 is now 1")),
+        ("strongroom: No. (CKR_PIN_LOCKED)\n? 1\n", "strongroom: No.\n? 1\n", Some("no CKR_PIN_LOCKED")),
+        (r#"{"a":[{"b":1}]}"#, r#"{"a":[{"b":1,"c":2}],"d":3}"#, None),
+        (r#"{"a":[{"b":1}]}"#, r#"{"a":[{"b":"1"}]}"#, Some(r#"no line: {"a":[{"b":1}]}"#)),
+        (r#""a":{"b":1}"#, r#""a":{"c":1}"#, Some(r#"no line: "a":{"b":1}"#)),
+        (table, "LABEL  TYPE  STATE\nweb    ec    in use\n", None),
+        (table, "LABEL  STATE\nweb    suspended\n", Some("no line: web | in use")),
+        (table, "LABEL  STATE\nweb    in use\nold    in use\n", Some("more rows")),
+        ("web is made.\n", "strongroom: No.\nWhat to do: wait.\n", Some("fails now")),
+        ("ba7816bf\n", "ba7816be\n", Some("no line: ba7816bf")),
+    ];
+    for (released, today, expected) in cases {
+        assert_eq!(differences("strongroom", released, today), Vec::from_iter(expected), "{today}");
+    }
+}
