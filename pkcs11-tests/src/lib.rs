@@ -18,6 +18,7 @@ pub mod kms;
 pub mod links;
 pub mod native;
 pub mod network;
+pub mod own_files;
 pub mod params;
 pub mod promises;
 pub mod role;

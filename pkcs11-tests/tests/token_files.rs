@@ -2,6 +2,7 @@
 //! Programs are processes of their own, and mounts are in a namespace of their own. Needs root, by sudo if
 //! necessary, and the package bindfs.
 
+use pkcs11_tests::own_files::OwnFiles;
 use pkcs11_tests::role::{Role, play};
 use pkcs11_tests::{Module, PIN, RW, call, cheap_config, keys, tool_path};
 use std::os::unix::fs::symlink;
@@ -10,7 +11,7 @@ use std::process::{Command, Output};
 use std::ptr::null_mut;
 
 /// A role: a program that loads the module. `make NAME` answers with the code, and `count NAME` with the number of
-/// objects that have the name.
+/// objects that have the name. `reuse` and `intact` are those of [`OwnFiles`].
 #[test]
 #[ignore = "a role of the tests below"]
 fn role_program() {
@@ -23,13 +24,17 @@ fn role_program() {
         let name = keys::bytes(CKA_LABEL, label.as_bytes());
         vec![keys::number(CKA_CLASS, CKO_DATA), keys::yes(CKA_TOKEN), name]
     };
+    let mut own = OwnFiles::default();
     play(|word, rest| match word {
+        "reuse" => own.replace_descriptors(rest).to_string(),
+        "intact" => own.are_intact().to_string(),
         "make" => format!("{:#x}", module.create(session, &named(rest)).err().unwrap_or(0)),
         "count" => module.find(session, &named(rest)).map_or(-1, |found| found.len() as i64).to_string(),
         "fork" => pkcs11_tests::forked::Child::start(|| true).ends_well().to_string(),
         _ => panic!("{word}?"),
     });
     assert_eq!(call!(module, C_Finalize, null_mut()), 0);
+    assert!(own.are_intact());
 }
 
 /// A folder with a token, and the names of the objects that programs made on it.
@@ -243,6 +248,54 @@ fn a_program_that_forks_keeps_what_a_removed_log_held() {
     place.is_all_seen_by(&mut program);
     place.make(&mut program);
     program.kill();
+    place.is_all_there();
+}
+
+/// A daemon closes all descriptors, or some, and opens files of its own. Its locks on the token are gone with them, so
+/// another process may remove the log meanwhile. Whatever the daemon does next harms neither its files nor the token.
+#[test]
+fn a_program_that_reuses_the_tokens_descriptors_goes_on() {
+    let mut place = Place::new();
+    for closed in ["all", "token.db", "-wal", "-shm"] {
+        for next in ["end", "read", "write", "fork"] {
+            let mut daemon = place.program(&place.config);
+            place.make(&mut daemon);
+            let mut other = place.program(&place.config);
+            place.make(&mut other);
+            assert_ne!(daemon.number(&format!("reuse {closed}")), 0);
+            if next != "end" {
+                other.end();
+                other = place.program(&place.config);
+                place.make(&mut other);
+            }
+            other.kill();
+            match next {
+                "read" => place.is_all_seen_by(&mut daemon),
+                "write" => place.make(&mut daemon),
+                "fork" => assert_eq!(daemon.ask("fork now"), "true"),
+                _ => {}
+            }
+            assert_eq!(daemon.ask("intact now"), "true", "{closed}, {next}");
+            daemon.end();
+        }
+    }
+    place.is_all_there();
+}
+
+/// After it has reopened the token, the program holds its locks again: a process that ends leaves the log in place.
+#[test]
+fn a_program_that_closed_its_descriptors_takes_its_locks_again() {
+    let mut place = Place::new();
+    let mut daemon = place.program(&place.config);
+    for _ in 0..3 {
+        place.make(&mut daemon);
+        assert_ne!(daemon.number("reuse all"), 0);
+        place.is_all_seen_by(&mut daemon);
+        place.program(&place.config).end();
+        assert!(place.path("token.db-wal").exists());
+    }
+    place.make(&mut daemon);
+    daemon.kill();
     place.is_all_there();
 }
 

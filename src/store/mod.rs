@@ -176,16 +176,21 @@ impl Store {
         self.with_reader(|reader| reader.read(&mut work))
     }
 
-    /// Runs `look` on the reading connection. While it gives `None`, the connection is closed and opened again.
+    /// Runs `look` on the reading connection. While it gives `None`, the connection is closed and opened again. So is
+    /// one whose descriptors the program has closed.
     fn with_reader<T>(&self, mut look: impl FnMut(&Reader) -> Option<Result<T>>) -> Result<T> {
         let _gate = GATE.read();
         let mut slot = self.reader.lock();
         for _ in 0..LOOKS {
+            slot.take_if(|reader| reader.is_revoked());
             if slot.is_none() {
                 *slot = Some(self.link.reader()?);
                 self.opening.store(next_opening(), Ordering::Relaxed);
             }
-            if let Some(seen) = slot.as_ref().and_then(&mut look) {
+            if let Some(reader) = slot.as_ref()
+                && let Some(seen) = look(reader)
+                && (seen.is_ok() || !reader.is_revoked())
+            {
                 return seen;
             }
             // Closed before the next one is opened: POSIX locks belong to the process, and do not tell its connections

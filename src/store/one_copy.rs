@@ -150,7 +150,10 @@ fn give_back(share: Option<Share>, end: impl FnOnce(&Path)) {
     // One reference is this share's, the other one the list's.
     if Arc::strong_count(&mark) <= 2 {
         // In a forked child this is the parent's share, and the parent still uses the file.
-        if name.starts_with(&this_process()) {
+        // If the program closed this mark, other shares may have the file open under a new one.
+        let is_newer = |known: &Arc<Mark>| !Arc::ptr_eq(known, &mark) && known.is_there();
+        let is_last = !held.iter().any(|(other, known)| *other == name && is_newer(known));
+        if is_last && name.starts_with(&this_process()) {
             end(&path);
         }
         held.retain(|(_, known)| !Arc::ptr_eq(known, &mark));

@@ -17,6 +17,7 @@ use std::fs::{File, OpenOptions};
 use std::os::fd::IntoRawFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
 
 static HELD: Mutex<Vec<Held>> = Mutex::new(Vec::new());
@@ -25,14 +26,23 @@ struct Held {
     /// A forked child inherits the list, and none of the locks.
     process: u32,
     is: (u64, u64),
+    /// Tells apart the locks that this process takes on one file, one after the other.
+    serial: u64,
     file: Option<File>,
+}
+
+impl Held {
+    /// A program that closes every descriptor has released the lock, and may have reused the number for its own file.
+    fn is_open(&self) -> bool {
+        let now = self.file.as_ref().and_then(|file| file.metadata().ok());
+        now.is_some_and(|now| (now.dev(), now.ino()) == self.is)
+    }
 }
 
 impl Drop for Held {
     fn drop(&mut self) {
-        // A program that closes every descriptor may have used the number again for a file of its own.
-        let ours = |file: &File| file.metadata().is_ok_and(|now| (now.dev(), now.ino()) == self.is);
-        if let Some(file) = self.file.take().filter(|file| !ours(file)) {
+        let is_open = self.is_open();
+        if let Some(file) = self.file.take().filter(|_| !is_open) {
             let _ = file.into_raw_fd();
         }
     }
@@ -42,7 +52,7 @@ impl Drop for Held {
 #[derive(Debug)]
 pub struct ProcessLock {
     process: u32,
-    is: (u64, u64),
+    serial: u64,
 }
 
 fn identity(path: &Path) -> Option<(u64, u64)> {
@@ -51,7 +61,7 @@ fn identity(path: &Path) -> Option<(u64, u64)> {
 
 fn held() -> MutexGuard<'static, Vec<Held>> {
     let mut held = locked(&HELD);
-    held.retain(|one| one.process == std::process::id());
+    held.retain(|one| one.process == std::process::id() && one.is_open());
     held
 }
 
@@ -72,9 +82,10 @@ impl ProcessLock {
             Err(e) => return Err(io(path, &e.into())),
         }
         let is = file.metadata().map(|file| (file.dev(), file.ino())).map_err(|e| io(path, &e))?;
-        let process = std::process::id();
-        held.push(Held { process, is, file: Some(file) });
-        Ok(Some(ProcessLock { process, is }))
+        static TAKEN: AtomicU64 = AtomicU64::new(0);
+        let (process, serial) = (std::process::id(), TAKEN.fetch_add(1, Ordering::Relaxed));
+        held.push(Held { process, is, serial, file: Some(file) });
+        Ok(Some(ProcessLock { process, serial }))
     }
 
     /// The process that has the lock; `Some(0)` for one whose number means nothing here, as in another container.
@@ -94,7 +105,7 @@ impl Drop for ProcessLock {
     fn drop(&mut self) {
         // In a forked child the lock is still the parent's.
         if self.process == std::process::id() {
-            held().retain(|one| one.is != self.is);
+            held().retain(|one| one.serial != self.serial);
         }
     }
 }

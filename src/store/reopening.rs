@@ -152,6 +152,10 @@ impl Link {
     /// `vfs`: for a file that is read without locks, the name of SQLite's own VFS for this.
     fn connect(&self, file: &Path, mode: OpenFlags, vfs: Option<&str>) -> Result<Connection> {
         let flags = OpenFlags::SQLITE_OPEN_NO_MUTEX | OpenFlags::SQLITE_OPEN_URI | mode;
+        // Also installs the checks of descriptors, which a connection without locks needs as well.
+        vfs::name()?;
+        // Otherwise SQLite could hand out a spare descriptor that the program has closed.
+        vfs::check_descriptors();
         self.one_copy.take(&self.path)?;
         let mut connection = match vfs {
             Some(vfs) => Connection::open_with_flags_and_vfs(file, flags, vfs).map_err(sql)?,

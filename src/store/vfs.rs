@@ -9,15 +9,18 @@
 //! not blanked, because they have checksums: see [`frames`]. Temporary files are refused, because they would hold
 //! copies of pages. `temp_store = MEMORY` keeps SQLite from asking for them.
 //!
-//! When log and index are opened, [`index`] makes sure that all programs use the same two.
+//! When log and index are opened, [`index`] makes sure that all programs use the same two. [`descriptors`] keeps
+//! SQLite away from descriptors that the program has closed.
 #![allow(unsafe_code)]
 
 mod common_log;
+mod descriptors;
 mod frames;
 mod index;
 mod marks;
 
 pub use common_log::stray as stray_log;
+pub use descriptors::{check_all as check_descriptors, is_revoked};
 pub use index::refusal;
 pub use marks::is_used_by_others;
 
@@ -53,7 +56,11 @@ fn register() -> bool {
     // SAFETY: `find` gives a structure that SQLite keeps for ever, or null.
     let Some(unix) = (unsafe { ffi::sqlite3_vfs_find(UNIX.as_ptr()).as_ref() }) else { return false };
     // SAFETY: as above.
-    if !unsafe { index::watch_names(ffi::sqlite3_vfs_find(UNIX.as_ptr())) } {
+    let hooked = unsafe {
+        let unix = ffi::sqlite3_vfs_find(UNIX.as_ptr());
+        descriptors::install(unix) && index::watch_names(unix)
+    };
+    if !hooked {
         return false;
     }
     let size = unix.szOsFile + frames::room(unix.szOsFile);
@@ -134,10 +141,11 @@ unsafe extern "C" fn sync(file: *mut ffi::sqlite3_file, _: c_int) -> c_int {
 /// A file that SQLite's "unix" opened.
 unsafe fn sync_data(file: *mut ffi::sqlite3_file) -> c_int {
     // SAFETY: the caller's promise.
-    match unsafe { libc::fdatasync(index::descriptor(file)) } {
-        0 => ffi::SQLITE_OK,
-        _ => ffi::SQLITE_IOERR_FSYNC,
-    }
+    let number = unsafe { index::descriptor(file) };
+    // Checked afterwards, so that no lock is held while the disk works. Syncing a file of the program's harms nobody.
+    // SAFETY: only a number.
+    let synced = unsafe { libc::fdatasync(number) } == 0;
+    if synced && descriptors::is_intact(number) { ffi::SQLITE_OK } else { ffi::SQLITE_IOERR_FSYNC }
 }
 
 /// The page with its gap blanked; `None` if it is no page of a tree.

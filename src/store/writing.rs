@@ -5,7 +5,7 @@
 //! thread returns only after this commit. So no change is seen by others, or reported as done, before it is on disk.
 
 use super::connection::{self, GATE, sql};
-use super::{Change, Commit, NO_TRACES, OTHERS, OURS, READERS, Store, Sum, busy, change};
+use super::{Change, Commit, NO_TRACES, OTHERS, OURS, READERS, Store, Sum, busy, change, vfs};
 use crate::error::{Error, Result};
 use crate::lock::{MutexGuard, locked};
 use rusqlite::Connection;
@@ -123,6 +123,12 @@ impl Drop for Step<'_> {
 
 impl Turn<'_> {
     fn writer(&mut self) -> Result<&mut Writer> {
+        let revoked = self.slot.take_if(|writer| vfs::is_revoked(&writer.connection));
+        if let Some(group) = revoked.and_then(|writer| writer.open) {
+            group
+                .end
+                .tell(Err(Error::DeviceError.because("the program closed the token's file during a change")));
+        }
         if self.slot.is_none() {
             if self.store.link.log_is_empty() {
                 let _ = self.store.traces.compare_exchange(

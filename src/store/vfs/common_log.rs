@@ -8,8 +8,8 @@
 //! not lead to this pair any more, it opens the pair through a process that still has it open, and all go on together.
 //! Where that is impossible, it gets an error and does not open the file.
 
-use super::index;
 use super::marks::{self, Mark};
+use super::{descriptors, index};
 use crate::lock::locked;
 use crate::store::place::{FileId, identity};
 use std::ffi::OsStr;
@@ -18,7 +18,7 @@ use std::io::ErrorKind;
 use std::os::fd::RawFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
+use std::sync::{Mutex, MutexGuard};
 
 /// A log and its index.
 type Pair = [FileId; 2];
@@ -33,6 +33,8 @@ const SUFFIXES: [&str; 2] = ["-wal", "-shm"];
 struct User {
     /// The address of SQLite's structure.
     connection: usize,
+    /// The [`descriptors::generation`] in which it was opened.
+    generation: u32,
     file: FileId,
     token: PathBuf,
     /// The names under which the connection looks for log and index.
@@ -44,6 +46,14 @@ struct User {
 }
 
 static USERS: Mutex<Vec<User>> = Mutex::new(Vec::new());
+
+/// The connections, without those whose descriptors were revoked: they use no pair any more.
+fn users() -> MutexGuard<'static, Vec<User>> {
+    let mut users = locked(&USERS);
+    let generation = descriptors::generation();
+    users.retain(|user| user.generation == generation);
+    users
+}
 
 /// Why a file is not opened. The number is that of the process that has it open; 0 for one of another container.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,14 +77,15 @@ pub fn begin(connection: usize, file: RawFd, log: &Path) -> Result<(), Refusal> 
     let Some(id) = index::identity(file) else { return Ok(()) };
     let token = Path::new(OsStr::from_bytes(name)).to_owned();
     let names = names_of(&token);
-    let mut users = locked(&USERS);
+    let mut users = users();
     users.retain(|user| user.connection != connection);
     // A process does not see its own marks.
     let (pair, elsewhere) = match users.iter().find(|user| user.file == id && user.pair.is_some()) {
         Some(user) => pair_of_this_process(user, &names)?,
         None => pair_of_others(file, &names)?,
     };
-    users.push(User { connection, file: id, token, names, pair, elsewhere });
+    let generation = descriptors::generation();
+    users.push(User { connection, generation, file: id, token, names, pair, elsewhere });
     Ok(())
 }
 
@@ -107,7 +118,7 @@ fn pair_of_others(file: RawFd, names: &Names) -> Result<Found, Refusal> {
 /// Called when a connection has opened the index, and before it reads it. Shows other processes which pair is in use
 /// here, and checks once more that none of them came with another pair meanwhile.
 pub fn join(connection: usize, file: RawFd) -> Result<(), Refusal> {
-    let mut users = locked(&USERS);
+    let mut users = users();
     let Some(user) = users.iter_mut().find(|user| user.connection == connection) else { return Ok(()) };
     let pair = user.pair.or_else(|| pair_of(&user.names)).ok_or(Refusal::Removed(0))?;
     let mark = mark_of(pair, &user.names);
@@ -125,12 +136,12 @@ pub fn join(connection: usize, file: RawFd) -> Result<(), Refusal> {
 
 /// Called when a connection has closed log and index.
 pub fn end(connection: usize) {
-    locked(&USERS).retain(|user| user.connection != connection);
+    users().retain(|user| user.connection != connection);
 }
 
 /// The path to open when SQLite asks for a file of this name; `None` if the name itself is right.
 pub fn elsewhere(name: &Path) -> Option<PathBuf> {
-    let users = locked(&USERS);
+    let users = users();
     let place = |user: &User| {
         let at = user.names.iter().position(|known| known == name)?;
         user.elsewhere.as_ref().map(|places| places[at].clone())
@@ -143,7 +154,7 @@ pub fn elsewhere(name: &Path) -> Option<PathBuf> {
 /// path at which the log can be read. Usually this costs one look at the name. `None` also if the token's file itself
 /// is gone from its place: its log is then still beside it.
 pub fn stray(file: FileId) -> Option<(PathBuf, PathBuf)> {
-    let mut users = locked(&USERS);
+    let mut users = users();
     let user = users.iter_mut().find(|user| user.file == file && user.pair.is_some())?;
     let pair = user.pair?;
     match identity(&user.names[0]) {
@@ -152,6 +163,11 @@ pub fn stray(file: FileId) -> Option<(PathBuf, PathBuf)> {
         Err(error) if error.kind() != ErrorKind::NotFound => return None,
         _ if identity(&user.token).ok() != Some(file) => return None,
         _ => {}
+    }
+    // If the program closed a descriptor, the locks went with it, and another process was right to remove the log.
+    descriptors::check_all();
+    if user.generation != descriptors::generation() {
+        return None;
     }
     // This searches all descriptors of the process, so its result is kept.
     let leads_there = |places: &Names| identity(&places[0]).is_ok_and(|log| log == pair[0]);

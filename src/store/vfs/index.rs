@@ -2,6 +2,7 @@
 
 use super::METHODS;
 use super::common_log::{self, Refusal};
+use super::descriptors;
 use crate::error::Error;
 use crate::store::place::{self, FileId};
 use rusqlite::ffi;
@@ -26,9 +27,16 @@ pub unsafe fn watch_names(unix: *mut ffi::sqlite3_vfs) -> bool {
     }
 }
 
-/// The methods of a token's file, changed so that we notice when its index is opened and closed.
+/// The methods of a token's file, changed so that we notice when its index is opened and closed, and so that no lock
+/// is taken after the program has closed one of the token's descriptors.
 pub fn watched(methods: ffi::sqlite3_io_methods) -> ffi::sqlite3_io_methods {
-    ffi::sqlite3_io_methods { xShmMap: Some(map), xShmUnmap: Some(unmap), ..methods }
+    ffi::sqlite3_io_methods {
+        xLock: Some(lock),
+        xShmLock: Some(lock_index),
+        xShmMap: Some(map),
+        xShmUnmap: Some(unmap),
+        ..methods
+    }
 }
 
 /// Whether a token's log may be opened under this name; if not, [`refusal`] says why.
@@ -40,7 +48,8 @@ pub unsafe fn may_open_log(name: ffi::sqlite3_filename) -> bool {
     unsafe {
         let token = ffi::sqlite3_database_file_object(name);
         let log = Path::new(OsStr::from_bytes(CStr::from_ptr(name).to_bytes()));
-        may(common_log::begin(token.addr(), descriptor(token), log))
+        let number = descriptor(token);
+        descriptors::is_intact(number) && may(common_log::begin(token.addr(), number, log))
     }
 }
 
@@ -51,13 +60,47 @@ unsafe extern "C" fn open_by_name(path: *const c_char, flags: c_int, mode: c_int
     let name = Path::new(OsStr::from_bytes(unsafe { CStr::from_ptr(path) }.to_bytes()));
     let elsewhere =
         common_log::elsewhere(name).and_then(|place| CString::new(place.into_os_string().into_vec()).ok());
-    match elsewhere {
+    descriptors::track(name, || match elsewhere {
         // SAFETY: SQLite's own arguments.
         None => unsafe { libc::open(path, flags, mode) },
         // SAFETY: as above, with a name of ours: a link of /proc, behind which there is a file.
         Some(place) => unsafe {
             libc::open(place.as_ptr(), flags & !(libc::O_CREAT | libc::O_EXCL | libc::O_NOFOLLOW), mode)
         },
+    })
+}
+
+/// `xLock` of the token's file. The last connection takes this lock to move the log into the file and remove it.
+unsafe extern "C" fn lock(file: *mut ffi::sqlite3_file, level: c_int) -> c_int {
+    // SAFETY: SQLite's own arguments for its own method.
+    unsafe {
+        match METHODS.get().and_then(|(theirs, _)| theirs.xLock) {
+            Some(lock) if descriptors::is_intact(descriptor(file)) => lock(file, level),
+            _ => ffi::SQLITE_IOERR_LOCK,
+        }
+    }
+}
+
+/// `xShmLock` of the token's file. SQLite's own reports every failure as "busy", and would retry for ten seconds.
+unsafe extern "C" fn lock_index(
+    file: *mut ffi::sqlite3_file,
+    first: c_int,
+    count: c_int,
+    flags: c_int,
+) -> c_int {
+    const WRITE: c_int = ffi::SQLITE_SHM_LOCK | ffi::SQLITE_SHM_EXCLUSIVE;
+    const READ: c_int = ffi::SQLITE_SHM_LOCK | ffi::SQLITE_SHM_SHARED;
+    // SAFETY: SQLite's own arguments for its own method.
+    unsafe {
+        let allowed = match flags {
+            WRITE => descriptors::is_intact(descriptor(file)),
+            READ => descriptors::is_live(descriptor(file)),
+            _ => true,
+        };
+        match METHODS.get().and_then(|(theirs, _)| theirs.xShmLock) {
+            Some(lock) if allowed => lock(file, first, count, flags),
+            _ => ffi::SQLITE_IOERR_SHMLOCK,
+        }
     }
 }
 
@@ -75,7 +118,9 @@ unsafe extern "C" fn map(
     unsafe {
         let code = open(file, page, size, extend, to);
         let is_open = matches!(code & 0xff, ffi::SQLITE_OK | ffi::SQLITE_READONLY);
-        if page == 0 && is_open && !may(common_log::join(file.addr(), descriptor(file))) {
+        let number = descriptor(file);
+        let joins = || descriptors::is_intact(number) && may(common_log::join(file.addr(), number));
+        if page == 0 && is_open && !joins() {
             *to = std::ptr::null_mut();
             return ffi::SQLITE_CANTOPEN;
         }
