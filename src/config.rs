@@ -8,6 +8,7 @@
 mod allow;
 mod file;
 mod kms;
+mod password;
 mod place;
 mod service;
 #[cfg(test)]
@@ -15,6 +16,7 @@ mod tests;
 
 pub use allow::{Allowed, Switch};
 pub use kms::{KmsAllowed, KmsConfig, KmsUser, may_use};
+pub use password::{password_in, without_line_ends};
 pub use place::{base, distrust_environment, variable};
 pub use service::{ClientConfig, ServiceConfig};
 pub use strongroom_client::text::{read_small, text};
@@ -69,7 +71,7 @@ pub struct SlotConfig {
     pub default_user: String,
     /// `default_officer`: the same for CKU_SO. Default `so`.
     pub default_officer: String,
-    /// `max_failures`: wrong PINs before a user is locked, 1..=100. Default 5.
+    /// `max_failures`: different wrong PINs before a user is locked, 1..=1000. Default 5.
     pub max_failures: u32,
     /// `min_pin_length`: the shortest PIN, in bytes, 4..=255. Default 4.
     pub min_pin_length: usize,

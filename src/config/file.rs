@@ -293,7 +293,7 @@ impl FileSlot {
             seal,
             default_user: self.default_user.unwrap_or_else(|| "user".into()),
             default_officer: self.default_officer.unwrap_or_else(|| "so".into()),
-            max_failures: within("max_failures", self.max_failures, 5, 1, 100)?,
+            max_failures: within("max_failures", self.max_failures, 5, 1, 1000)?,
             cluster: self.cluster.map(|cluster| cluster.checked(folder)).transpose()?,
             defaults: self.defaults,
             // Without `token_ivs`, a slot with `approved_only` could not encrypt with AES-GCM by C_Encrypt.

@@ -9,7 +9,7 @@
 use super::connection::io;
 use super::draft::{draft_of, sync_folder};
 use super::new_file::make_folder;
-use crate::config::{PassphraseSource, SealConfig, read_small};
+use crate::config::{PassphraseSource, SealConfig, password_in, read_small, without_line_ends};
 use crate::crypto::{Secret, argon2id, derive};
 use crate::error::{Error, Result};
 use std::fs;
@@ -79,7 +79,7 @@ pub fn material(config: &SealConfig) -> Result<Secret> {
         // mode.
         SealConfig::Credential { name, folder } => key_in(&credential(name, folder.as_deref())?, |_| 0o007),
         SealConfig::Passphrase(PassphraseSource::File(path)) => {
-            passphrase(read_small(path).map_err(|e| unreadable(path, &e))?)
+            passphrase(password_in(read_small(path).map_err(|e| unreadable(path, &e))?))
         }
         SealConfig::Passphrase(PassphraseSource::Environment) => {
             let unset = || Error::TokenNotRecognized.because("STRONGROOM_SEAL_PASSPHRASE is not set");
@@ -87,6 +87,15 @@ pub fn material(config: &SealConfig) -> Result<Secret> {
             passphrase(std::os::unix::ffi::OsStringExt::into_vec(value))
         }
     }
+}
+
+/// The undecoded bytes of a passphrase file, if they differ from its [`material`]. Builds up to 02bb76b sealed tokens with
+/// those, byte-order mark and UTF-16 included.
+pub fn undecoded_material(config: &SealConfig) -> Option<Secret> {
+    let SealConfig::Passphrase(PassphraseSource::File(path)) = config else { return None };
+    let bytes = read_small(path).ok()?;
+    let undecoded = without_line_ends(bytes.clone());
+    (undecoded != password_in(bytes)).then(|| Secret::from(undecoded))
 }
 
 /// As `material`, but makes a missing key file.
@@ -110,9 +119,7 @@ fn credential(name: &str, folder: Option<&Path>) -> Result<PathBuf> {
 
 /// A passphrase: these bytes without the newlines at their end.
 pub fn passphrase(bytes: Vec<u8>) -> Result<Secret> {
-    let mut secret = Secret::from(bytes);
-    let length = secret.iter().rposition(|b| !matches!(b, b'\n' | b'\r')).map_or(0, |last| last + 1);
-    secret.truncate(length);
+    let secret = Secret::from(without_line_ends(bytes));
     if secret.is_empty() {
         return Err(Error::TokenNotRecognized.because("the seal passphrase is empty"));
     }

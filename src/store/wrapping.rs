@@ -214,6 +214,8 @@ pub fn rows(connection: &Connection) -> Result<Vec<Row>> {
 struct Seen {
     rows: Vec<Row>,
     material: Secret,
+    /// Tried after `material`.
+    undecoded: Option<Secret>,
 }
 
 impl Seen {
@@ -221,9 +223,11 @@ impl Seen {
     /// no memory for its Argon2id, for example.
     fn open(&self, provider: Provider, token: Id) -> Result<Option<(Secret, Row)>> {
         let mut failed = None;
-        for row in &self.rows {
+        let materials = std::iter::once(&self.material).chain(&self.undecoded);
+        for (material, row) in materials.flat_map(|material| self.rows.iter().map(move |row| (material, row)))
+        {
             let Some(said) = row.fields().filter(|said| said.provider == provider) else { continue };
-            match row.open(&said, token, &self.material) {
+            match row.open(&said, token, material) {
                 Ok(Some(seal)) => return Ok(Some((seal, row.clone()))),
                 Ok(None) => {}
                 Err(error) => failed = Some(error),
@@ -240,7 +244,10 @@ fn missing() -> Error {
 /// The wrapping that the configured key or passphrase opens, if there is one. `TokenNotRecognized` if the key or
 /// passphrase is missing or invalid. `rows` reads the rows as they are now.
 pub fn find(rows: impl Fn() -> Result<Vec<Row>>, token: Id, config: &SealConfig) -> Result<Option<Opened>> {
-    let read = || Ok(Seen { rows: rows()?, material: provider::material(config)? });
+    let read = || {
+        let (rows, material) = (rows()?, provider::material(config)?);
+        Ok(Seen { rows, material, undecoded: provider::undecoded_material(config) })
+    };
     let mut seen: Seen = read()?;
     for _ in 0..ATTEMPTS {
         if let Some((seal, row)) = seen.open(Provider::of(config), token)? {

@@ -115,31 +115,44 @@ fn role_of_environment() -> Result<Option<Role>, Failure> {
     })
 }
 
-/// Reads a password from a file, which may be a pipe, and drops the newlines at its end. As every text file here it may
-/// have a byte-order mark, or be in UTF-16; bytes that are no text are the password as they are.
+/// Reads a password from a file, which may be a pipe. An empty file is an error: it is usually a secret that failed to mount.
 pub fn of_file(path: &Path) -> Result<Secret, Failure> {
-    let read = std::fs::read(path).map(Secret::from);
-    let bytes = read.map_err(|e| {
-        Failure::new(format!("No password: {}: {e}.", path.display())).next("name a file you can read.")
-    })?;
-    // UTF-16 has a zero in each ASCII character.
-    let is_encoded = bytes.starts_with(b"\xef\xbb\xbf") || bytes.contains(&0);
-    let text = config::text(&bytes).ok().filter(|_| is_encoded);
-    let mut text = text.map_or(bytes, |text| Secret::from(text.into_bytes()));
-    let length = text.iter().rposition(|byte| !matches!(byte, b'\n' | b'\r')).map_or(0, |last| last + 1);
-    text.truncate(length);
-    Ok(text)
+    let password = read_password(path)?;
+    if password.is_empty() {
+        return Err(Failure::new(format!("{} is empty, so no password was tried.", path.display()))
+            .next("check that the file, or the secret behind it, holds the password."));
+    }
+    Ok(password)
 }
 
-fn of_option(file: Option<&Path>, descriptor: Option<u32>) -> Option<Result<Secret, Failure>> {
+fn read_password(path: &Path) -> Result<Secret, Failure> {
+    let bytes = std::fs::read(path).map_err(|e| {
+        Failure::new(format!("No password: {}: {e}.", path.display())).next("name a file you can read.")
+    })?;
+    let password = Secret::from(config::password_in(bytes));
+    if password.trim_ascii().len() != password.len() {
+        let file = path.display();
+        notice(format!(
+            "The text in {file} begins or ends with white space, which counts as part of the password."
+        ));
+    }
+    Ok(password)
+}
+
+/// The file that an option names, directly or by its descriptor.
+fn file_of_option(file: Option<&Path>, descriptor: Option<u32>) -> Option<Result<PathBuf, Failure>> {
     match (file, descriptor) {
-        (Some(path), _) => Some(of_file(path)),
+        (Some(path), _) => Some(Ok(path.into())),
         (None, Some(_)) if cfg!(windows) => {
             Some(Err(Failure::usage("Windows has no file descriptors.").next("give the password in a file.")))
         }
-        (None, Some(number)) => Some(of_file(Path::new(&format!("/dev/fd/{number}")))),
+        (None, Some(number)) => Some(Ok(format!("/dev/fd/{number}").into())),
         (None, None) => None,
     }
+}
+
+fn of_option(file: Option<&Path>, descriptor: Option<u32>) -> Option<Result<Secret, Failure>> {
+    file_of_option(file, descriptor).map(|path| of_file(&path?))
 }
 
 /// Set when nobody can answer: the shell completes a line.
@@ -176,11 +189,11 @@ pub fn password_of_keys(
     descriptor: Option<u32>,
     keys: &Path,
 ) -> Result<(Secret, bool), Failure> {
-    if let Some(given) = of_option(file, descriptor) {
-        return Ok((given?, false));
+    // Here an empty password is a password, too.
+    if let Some(path) = file_of_option(file, descriptor) {
+        return Ok((read_password(&path?)?, false));
     }
     let name = "STRONGROOM_KEY_PASSWORD";
-    // An empty password is a password, too.
     match std::env::var_os(name) {
         Some(value) => Ok((Secret::from(value.into_encoded_bytes()), false)),
         None => {
@@ -401,6 +414,9 @@ pub fn log_in(context: &mut Context, needed: Option<Role>, new_password: bool) -
         Some(password) => password,
         None => identity.password(role, &name, new_password)?,
     };
+    if password.is_empty() {
+        return Err(Failure::new(format!("The password of {name} is empty, so it was not tried.")));
+    }
     session.login(role, &*name, password.clone()).map_err(|error| match error {
         Error::PinIncorrect if is_held => {
             // Only one wrong attempt is counted, whatever comes after it.
@@ -412,6 +428,7 @@ pub fn log_in(context: &mut Context, needed: Option<Role>, new_password: bool) -
             let is_named = identity.given_name().is_some();
             wrong_password(&session, (&name, role), (is_named, source)).unwrap_or_else(Failure::from)
         }
+        Error::PinLocked if role == Role::Officer => locked_officer(&session, &name),
         Error::PinLocked => Failure::new(format!("{name} is locked, by too many wrong passwords or by an officer."))
             .next(format!("an officer ends the lock: `strongroom user unlock {name}`; or gives a new password: `strongroom user set-password {name}`.")),
         other => other.into(),
@@ -421,6 +438,20 @@ pub fn log_in(context: &mut Context, needed: Option<Role>, new_password: bool) -
         context.password = password.clone();
     }
     Ok(LoggedIn { session, user: User { name, role }, password })
+}
+
+/// The failure for an officer who cannot log in, with a way out that needs no other officer.
+fn locked_officer(session: &Session, name: &str) -> Failure {
+    let limit = session.rules().map_or(1, |rules| rules.max_failures + 1);
+    Failure::new(format!(
+        "{name} is locked, by too many wrong passwords or by an officer. At a service, wrong passwords may have shut out \
+         only this client or account."
+    ))
+    .next(format!(
+        "on the host, an officer ends either: `strongroom user unlock {name} --user OFFICER`. If wrong passwords have locked \
+         every officer, set max_failures = {limit} in the host's [[slot]], run that command with the right password, and \
+         restore the setting."
+    ))
 }
 
 /// The failure for a wrong password. Without `is_named` it advises to name the user: more attempts by a user who
@@ -439,11 +470,11 @@ fn wrong_password(
     Ok(Failure::new(format!("The password of {name} is wrong; the attempt was counted."))
         .next(match (is_named, source) {
             (true, Some(source)) => format!(
-                "it is from {source}: unset that, and you are asked; after {most} wrong ones the user is locked."
+                "it is from {source}: unset that, and you are asked; after {most} different wrong ones the user is locked."
             ),
-            (true, None) => format!("try again; after {most} wrong ones the user is locked."),
+            (true, None) => format!("try again; after {most} different wrong ones the user is locked."),
             (false, _) => format!(
-                "if it is another user's, say who acts with --user NAME; after {most} wrong ones {name} is locked."
+                "if it is another user's, say who acts with --user NAME; after {most} different wrong ones {name} is locked."
             ),
         }))
 }

@@ -157,7 +157,7 @@ fn remove(context: &mut Context, number: u32, force: bool) -> Outcome {
 }
 
 fn new_passphrase(path: &Path) -> Result<Secret, Failure> {
-    std::fs::read(path).map(Secret::from).map_err(|e| {
+    std::fs::read(path).map(|bytes| Secret::from(strongroom::config::password_in(bytes))).map_err(|e| {
         Failure::new(format!("No new passphrase: {}: {e}; nothing was changed.", path.display()))
             .next("name a file you can read.")
     })
