@@ -9,6 +9,8 @@ mod clients;
 mod cluster;
 mod configuration;
 #[cfg(unix)]
+mod enrolled;
+#[cfg(unix)]
 mod files;
 #[cfg(unix)]
 mod log;

@@ -90,6 +90,7 @@ pub fn slots(context: &mut Context, quick: bool, findings: &mut Vec<Finding>) ->
             findings.extend(records::hidden_from_java(name("Java"), token));
             findings.extend(certificates::expiring(name("certificates"), token, SystemTime::now()));
             findings.extend(last_try(name("passwords"), token, slot.max_failures));
+            findings.extend(super::enrolled::unrestricted(name("clients"), token));
             findings.push(records::backups(name("backups"), token, SystemTime::now()));
         }
     }

@@ -2,7 +2,7 @@
 
 use crate::context::Context;
 use crate::members::name_or_host;
-use crate::output::{Answer, Failure, Outcome, moment};
+use crate::output::{Answer, Failure, Outcome, moment, notice};
 use serde::Serialize;
 use serde_json::json;
 use std::net::SocketAddr;
@@ -61,6 +61,12 @@ impl Enroll {
                 }
                 other => other.into(),
             })?;
+        if self.users.is_empty() {
+            notice(format!(
+                "Warning: {name} may try the password of any user, and so lock any crypto user. To limit it, run this command \
+                 again with --users."
+            ));
+        }
         let line = Invitation { hosts, slot: token.config().id, code, host }.to_string();
         let quoted = if line.contains('[') { format!("'{line}'") } else { line.clone() };
         let sentence = format!(
@@ -93,7 +99,7 @@ fn usual_hosts(token: &Token, listen: Option<SocketAddr>) -> Result<Vec<Address>
     all.map(|host| Address::tls(&host).ok_or_else(|| unusable(&host))).collect()
 }
 
-#[derive(Serialize)]
+#[derive(Clone, Serialize)]
 struct Row {
     name: String,
     state: &'static str,
@@ -117,7 +123,12 @@ pub fn list(context: &mut Context) -> Outcome {
     };
     let mut rows = token.clients()?.into_iter().map(row).collect::<Result<Vec<_>, Error>>()?;
     rows.sort_by(|one, other| one.name.cmp(&other.name));
-    Ok(Answer::rows("clients", rows))
+    let for_people = |row: &Row| match row.users.is_empty() {
+        true => Row { users: "anybody".into(), ..row.clone() },
+        false => row.clone(),
+    };
+    let shown = rows.iter().map(for_people).collect();
+    Ok(Answer::rows_for_people("clients", rows, shown))
 }
 
 pub fn revoke(context: &mut Context, name: &str) -> Outcome {
