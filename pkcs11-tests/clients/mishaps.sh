@@ -5,10 +5,10 @@
 # away.
 owner=() # how a program is run as the person who owns the token, if that is not who runs the script
 
-wrong_pins() { # wrong_pins COUNT: given by pkcs11-tool
-    local try tool=("${owner[@]}" pkcs11-tool --module "$module" --login --pin 00000000 --list-objects)
+wrong_pins() { # wrong_pins COUNT: different ones, given by pkcs11-tool
+    local try tool=("${owner[@]}" pkcs11-tool --module "$module" --login --list-objects)
     for ((try = 1; try <= $1; try++)); do
-        fails "a wrong PIN by hand ($try of $1)" "CKR_PIN_(INCORRECT|LOCKED)" "${tool[@]}"
+        fails "a wrong PIN by hand ($try of $1)" "CKR_PIN_(INCORRECT|LOCKED)" "${tool[@]}" --pin "wrong-$try"
     done
 }
 

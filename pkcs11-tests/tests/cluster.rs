@@ -115,8 +115,8 @@ fn users_passwords_and_locks_are_the_same_everywhere() {
     soon("the new password is good on A", || hosts.log_in(A, b"carol:carol-new-1").ok());
     let old = hosts.log_in(A, b"carol:carol-9876");
     assert_eq!(old.err(), Some(CKR_PIN_INCORRECT));
-    for _ in 0..4 {
-        assert_eq!(hosts.log_in(A, b"carol:wrong-pw").err(), Some(CKR_PIN_INCORRECT));
+    for guess in 0..4 {
+        assert_eq!(hosts.log_in(A, format!("carol:wrong-{guess}").as_bytes()).err(), Some(CKR_PIN_INCORRECT));
     }
     soon("the lock is on B", || {
         (hosts.log_in(B, b"carol:carol-new-1").err() == Some(CKR_PIN_LOCKED)).then_some(())

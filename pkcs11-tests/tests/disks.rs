@@ -301,8 +301,8 @@ fn role_full_disk() {
     let ran =
         doctor.arg("--config").arg(place.config()).args(["doctor", "--quick"]).output().expect("doctor");
     assert!(String::from_utf8_lossy(&ran.stdout).contains("it is full"), "{ran:?}");
-    for _ in 0..4 {
-        assert_eq!(login(b"a-wrong-one", &[]), said(CKR_PIN_INCORRECT));
+    for guess in 0..4 {
+        assert_eq!(login(format!("wrong-{guess}").as_bytes(), &[]), said(CKR_PIN_INCORRECT));
     }
     assert_eq!(login(PIN, &[]), said(CKR_PIN_LOCKED));
     // When there is room again, an officer ends the lock. The reserve for counting is made again, too.

@@ -11,10 +11,16 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::ptr::null_mut;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-const WRONG: &[u8] = b"not-the-pin";
 const ALICE: &[u8] = b"alice-9876";
+
+/// A wrong PIN that was not tried before: a repeated one would count only once.
+fn wrong() -> Vec<u8> {
+    static COUNT: AtomicU32 = AtomicU32::new(0);
+    format!("not-the-pin-{}", COUNT.fetch_add(1, Ordering::Relaxed)).into_bytes()
+}
 
 fn flags(module: &Module) -> CK_FLAGS {
     let mut info = CK_TOKEN_INFO::default();
@@ -117,11 +123,11 @@ fn many_processes_get_five_guesses(module: &Module, config: &Path) {
 /// C_Login, C_LoginUser, C_SetPIN and the login for one operation share the same five attempts.
 fn every_call_counts(module: &Module) {
     let session = module.session(RW).expect("session");
-    assert_eq!(module.login(session, CKU_USER, WRONG), Err(CKR_PIN_INCORRECT));
-    assert_eq!(login_user(module, session, b"user", WRONG), Err(CKR_PIN_INCORRECT));
+    assert_eq!(module.login(session, CKU_USER, &wrong()), Err(CKR_PIN_INCORRECT));
+    assert_eq!(login_user(module, session, b"user", &wrong()), Err(CKR_PIN_INCORRECT));
     assert_eq!(module.login(session, CKU_USER, b"user:not-the-pin"), Err(CKR_PIN_INCORRECT));
     assert_eq!(flags(module) & CKF_USER_PIN_FINAL_TRY, 0);
-    assert_eq!(set_pin(module, session, WRONG, PIN), Err(CKR_PIN_INCORRECT));
+    assert_eq!(set_pin(module, session, &wrong(), PIN), Err(CKR_PIN_INCORRECT));
     assert_ne!(flags(module) & CKF_USER_PIN_FINAL_TRY, 0);
     module.login(session, CKU_USER, PIN).expect("the last try");
     assert_eq!(flags(module) & (CKF_USER_PIN_COUNT_LOW | CKF_USER_PIN_FINAL_TRY), 0, "counted anew");
@@ -133,11 +139,11 @@ fn every_call_counts(module: &Module) {
     let mut mechanism = CK_MECHANISM { mechanism: CKM_ECDSA, pParameter: null_mut(), ulParameterLen: 0 };
     assert_eq!(call!(module, C_SignInit, session, &mut mechanism, pair.private), CKR_OK);
     for _ in 0..4 {
-        assert_eq!(module.login(session, CKU_CONTEXT_SPECIFIC, WRONG), Err(CKR_PIN_INCORRECT));
+        assert_eq!(module.login(session, CKU_CONTEXT_SPECIFIC, &wrong()), Err(CKR_PIN_INCORRECT));
     }
     assert_eq!(state(module, session), CKS_RW_USER_FUNCTIONS);
     // The wrong PIN that causes the lock also logs the user out, which ends operations with private keys.
-    assert_eq!(module.login(session, CKU_CONTEXT_SPECIFIC, WRONG), Err(CKR_PIN_LOCKED));
+    assert_eq!(module.login(session, CKU_CONTEXT_SPECIFIC, &wrong()), Err(CKR_PIN_LOCKED));
     assert_ne!(flags(module) & CKF_USER_PIN_LOCKED, 0);
     assert_eq!(state(module, session), CKS_RW_PUBLIC_SESSION);
     let (mut hash, mut signature, mut length) = ([1u8; 32], [0u8; 64], 64);
@@ -192,7 +198,10 @@ fn names_and_colons(module: &Module, config: &Path) {
     logout(module, session);
     // A lock on another user does not lock the default user.
     for _ in 0..4 {
-        assert_eq!(module.login(session, CKU_USER, b"alice:wrong"), Err(CKR_PIN_INCORRECT));
+        assert_eq!(
+            module.login(session, CKU_USER, &[b"alice:", &wrong()[..]].concat()),
+            Err(CKR_PIN_INCORRECT)
+        );
     }
     assert_eq!(module.login(session, CKU_USER, b"alice:a:b:c-long"), Err(CKR_PIN_LOCKED));
     assert_eq!(flags(module) & CKF_USER_PIN_LOCKED, 0, "the flags are about the default user");
@@ -207,13 +216,13 @@ fn officers_are_locked_too(module: &Module) {
     let count = CKF_SO_PIN_COUNT_LOW | CKF_SO_PIN_FINAL_TRY | CKF_SO_PIN_LOCKED;
     assert_eq!(flags(module) & count, 0);
     module.login(session, CKU_SO, SO_PIN).expect("SO login");
-    assert_eq!(set_pin(module, session, WRONG, b"officer-2"), Err(CKR_PIN_INCORRECT));
+    assert_eq!(set_pin(module, session, &wrong(), b"officer-2"), Err(CKR_PIN_INCORRECT));
     assert_eq!(flags(module) & count, CKF_SO_PIN_COUNT_LOW);
     logout(module, session);
-    assert_eq!(module.login(session, CKU_SO, WRONG), Err(CKR_PIN_INCORRECT));
+    assert_eq!(module.login(session, CKU_SO, &wrong()), Err(CKR_PIN_INCORRECT));
     check(call!(module, C_CloseSession, session)).expect("close");
     for left in [2, 1, 0] {
-        assert_eq!(module.init_token(WRONG), Err(CKR_PIN_INCORRECT));
+        assert_eq!(module.init_token(&wrong()), Err(CKR_PIN_INCORRECT));
         let expected = [CKF_SO_PIN_LOCKED, CKF_SO_PIN_FINAL_TRY, 0][left] | CKF_SO_PIN_COUNT_LOW;
         assert_eq!(flags(module) & count, expected, "{left} left");
     }

@@ -168,7 +168,12 @@ fn lock_out(module: &Module, config: &std::path::Path) {
     let session = module.session(RW).expect("session");
     assert_eq!(token_flags(module) & (CKF_USER_PIN_COUNT_LOW | CKF_USER_PIN_LOCKED), 0);
     for wrong in 1..=5 {
-        assert_eq!(module.login(session, CKU_USER, b"wrong-pin"), Err(CKR_PIN_INCORRECT), "attempt {wrong}");
+        let pin = format!("wrong-pin-{wrong}");
+        assert_eq!(
+            module.login(session, CKU_USER, pin.as_bytes()),
+            Err(CKR_PIN_INCORRECT),
+            "attempt {wrong}"
+        );
         let flags = token_flags(module);
         assert_ne!(flags & CKF_USER_PIN_COUNT_LOW, 0);
         assert_eq!(flags & CKF_USER_PIN_FINAL_TRY != 0, wrong == 4, "attempt {wrong}");

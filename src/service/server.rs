@@ -119,7 +119,7 @@ impl Server {
         }
         match first[0] {
             STATUS if may_ask => return stream.write_all(self.clients.list().as_bytes()),
-            LOG_OUT if may_ask => return self.log_out(&mut stream),
+            LOG_OUT if may_ask => return Process::answered(process.clone(), || self.log_out(&mut stream)),
             STATUS | LOG_OUT => return Ok(()),
             _ => {}
         }
@@ -234,8 +234,8 @@ impl Server {
                 log::warn!("{} was hung up on: {why}", caller.process);
             }
         }
-        self.host.end_logins(&token.ended_tickets()?);
-        Ok(())
+        // Ends the logins of users who were locked or logged out, also in programs that are idle.
+        token.ready()
     }
 
     /// Ends logins that are older than the configuration allows, for ever.

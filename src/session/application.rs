@@ -49,15 +49,18 @@ impl Host {
         all.into_iter().map(|library| library.end_logins(ends)).sum()
     }
 
-    /// Ends the logins of a user in all applications, also those that programs would have back after a restart or at another
-    /// host. Answers how many there were here.
+    /// Ends the logins of a user in all programs and on all hosts. Returns how many there were at this service.
     pub fn log_out(&self, name: &str) -> Result<usize> {
         // First, because a login that has ended cannot be kept any more.
         let ended = self.end_logins(&|login| login.name == name);
         for token in &self.tokens {
-            if let Ok(Some(user)) = token.user(name) {
-                token.tidy_kept(Some(user.id));
-                token.end_tickets(user.id)?;
+            let Ok(Some(user)) = token.user(name) else { continue };
+            match token.log_out_everywhere(user.id) {
+                // Without clients there are no tickets, so no login at this service can be restored.
+                Err(error) if token.client_ids()?.is_empty() => log::warn!(
+                    "the logout of {name} cannot be stored ({error}): programs that open the token's file stay logged in"
+                ),
+                stored => stored?,
             }
         }
         Ok(ended)

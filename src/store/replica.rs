@@ -136,6 +136,8 @@ impl Change<'_> {
     /// Replaces the record with this id by another member's, whatever their versions are.
     pub fn adopt(&mut self, new: &RecordRow) -> Result<()> {
         let Header { kind, id, .. } = new.record.header;
+        // It may be a user's logout counter.
+        self.people.1 = true;
         match present(self.connection, id)? {
             // The row itself is replaced below, and keeps its rowid.
             Some(old) if old.kind == kind => {

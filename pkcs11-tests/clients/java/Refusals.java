@@ -54,7 +54,8 @@ public final class Refusals {
         Provider provider = Check.provider(config);
         String wrong = pin.substring(0, pin.indexOf(':')) + ":wrong";
         for (int attempt = 0; attempt < 4; attempt++) {
-            Check.refused("attempt " + attempt, IOException.class, "CKR_PIN_INCORRECT", () -> Check.store(provider, wrong));
+            String guess = wrong + attempt;
+            Check.refused("attempt " + attempt, IOException.class, "CKR_PIN_INCORRECT", () -> Check.store(provider, guess));
         }
         Check.refused("the last attempt", IOException.class, "CKR_PIN_", () -> Check.store(provider, wrong));
         loginFails(provider, pin, LoginException.class, "CKR_PIN_LOCKED");

@@ -30,14 +30,16 @@ unlock
 pin_is 00000000
 no_login "ssh with a wrong PIN and four keys to try" "Permission denied" "${direct[@]}" -o IdentitiesOnly=no
 step "asks once for each key" test "$(asked)" = 4
-counted 4
+counted 1 # the same wrong PIN counts once
 pin_is "$pin"
 logs_in "one try was left, and the right PIN is it" "${direct[@]}" -i "$work/keys/rsa.pub"
 
 # While an agent has the module it tries no other PIN.
 step "the agent gives the module up again" ssh-add -e "$module"
-pin_is 00000000
-for try in 1 2 3 4 5; do ssh-add -s "$module" >"$work/output" 2>&1 </dev/null || true; done
+for try in 1 2 3 4 5; do
+    pin_is "0000000$try"
+    ssh-add -s "$module" >"$work/output" 2>&1 </dev/null || true
+done
 no_login "a locked user is told so" "PIN locked" "${direct[@]}" -i "$work/keys/rsa.pub"
 pin_is "$pin"
 no_login "the right PIN does not end a lock" "PIN locked" "${direct[@]}" -i "$work/keys/rsa.pub"

@@ -161,6 +161,6 @@ step "the same signature" "${app[@]}" cmp data.sig by-systemd
 says "a second socket leads to the same token" 'label: *rsa' "${app[@]}" env P11_KIT_SERVER_ADDRESS="unix:path=$socket-second" \
     "${user[@]}" --list-objects --type privkey
 for try in 1 2 3 4 5; do
-    says "a wrong PIN ($try)" CKR_PIN_INCORRECT "${app[@]}" "${tool[@]}" --login --pin 99999999 --list-objects
+    says "a wrong PIN ($try)" CKR_PIN_INCORRECT "${app[@]}" "${tool[@]}" --login --pin "9999999$try" --list-objects
 done
 says "then the user is locked, for every client" CKR_PIN_LOCKED "${app[@]}" "${user[@]}" --list-objects

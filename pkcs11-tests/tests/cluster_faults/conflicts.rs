@@ -30,8 +30,8 @@ pub fn made_apart(hosts: &mut Hosts) {
     let used = of(there, "used");
     assert_eq!(hosts.destroy(here, of(here, "used")), CKR_OK);
     assert_eq!(hosts.sign(there, used), CKR_OK, "C has not heard of it");
-    for _ in 0..5 {
-        assert_eq!(hosts.log_in(C, b"bob:wrong-pw").err(), Some(CKR_PIN_INCORRECT));
+    for guess in 0..5 {
+        assert_eq!(hosts.log_in(C, format!("bob:wrong-{guess}").as_bytes()).err(), Some(CKR_PIN_INCORRECT));
     }
     assert_eq!(hosts.log_in(C, BOB).err(), Some(CKR_PIN_LOCKED));
     hosts.strongroom(A, &["user", "set-password", "bob"], "bob-reset-1");

@@ -251,7 +251,7 @@ fn lock(context: &mut Context, name: &str) -> Outcome {
     Ok(Answer::done(
         format!(
             "{name} is locked, and logged out everywhere.\nAfter `strongroom user unlock {name}` the same password is \
-             right again; `strongroom user set-password {name}` gives a new one."
+             right again; `strongroom user set-password {name}` gives a new one. Either way, programs must log in again."
         ),
         json!({ "username": name }),
     ))
@@ -315,7 +315,8 @@ fn with_logins(
              token: {programs}."
         ),
         (false, _) => format!(
-            "Programs that are logged in as {name} stay so; `strongroom {command} --end-logins` ends that."
+            "Programs that are logged in as {name} stay so; `strongroom {command} --end-logins` ends that.\nServers that log \
+             in again in each new worker, such as nginx and Apache, fail until they have the new password and are restarted."
         ),
     };
     let data = json!({ "username": name, "logins_ended": ended, "programs": programs });

@@ -58,9 +58,11 @@ impl User {
     /// Takes over what only the other version has. Answers whether there was anything.
     fn inherit(&mut self, other: &User) -> bool {
         let same = self.public == other.public;
-        let known =
-            |user: &User| (user.earlier_keys.clone(), user.reset_which, user.former_reset_keys.clone());
+        let known = |user: &User| {
+            (user.earlier_keys.clone(), user.reset_which, user.former_reset_keys.clone(), user.last_lock)
+        };
         let before = known(self);
+        self.inherit_lock(other);
         let gives_way = if same { None } else { other.gives_way() };
         self.earlier_keys.join(&self.public, &other.earlier_keys, gives_way);
         if self.role == Role::Officer {

@@ -9,6 +9,7 @@ use crate::store::{BodyKey, Id, Kind, ReadRecords, Store};
 use crate::token::objects::handles::{Cached, Place};
 use crate::token::objects::{restrictions, trusted};
 use crate::token::policy::Operation;
+use crate::token::records::client;
 use crate::token::records::login::open_data_key;
 use crate::token::records::object::Opened;
 use crate::token::records::user_keys;
@@ -79,7 +80,11 @@ impl Token {
             }
         };
         let all = changes.reset || seen == u64::MAX;
-        self.end_logins(store, |user| all || changes.records.contains(&(Kind::User, user)))?;
+        let is_changed = |user| {
+            let records = [(Kind::User, user), (Kind::Object, client::mirrored(user))];
+            all || records.iter().any(|record| changes.records.contains(record))
+        };
+        self.end_logins(store, is_changed)?;
         let is_of_restrictions =
             |(kind, id): &(Kind, Id)| *kind == Kind::Object && restrictions::is_record(*id);
         let restrictions = changes.records.iter().any(is_of_restrictions);

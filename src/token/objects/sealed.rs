@@ -22,7 +22,6 @@ use crate::token::records::user_keys;
 use crate::token::{Access, Handle, Login, Token};
 use cryptoki_sys::CK_INVALID_HANDLE;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 /// How many copies of an object exist at most while it is sealed or restored. A data object may have many megabytes.
 const COPIES: usize = 5;
@@ -36,8 +35,7 @@ pub struct Sealed {
 
 /// `user`: the login, for a private object.
 fn sealing_key(store: &Store, scope: &[u8], user: Option<&Login>) -> Secret {
-    let (own, logouts) =
-        user.map_or((&[][..], 0), |login| (&login.keys.own[..], login.logouts.load(Ordering::Relaxed)));
+    let (own, logouts) = user.map_or((&[][..], 0), |login| (&login.keys.own[..], login.logouts));
     let purpose = [&b"strongroom session object"[..], &logouts.to_le_bytes(), scope].concat();
     derive::hkdf_sha256(&store.derived_secret(b"session objects"), own, &purpose, 32)
 }

@@ -4,6 +4,7 @@
 use crate::audit::Process;
 use crate::error::{Error, Result};
 use crate::store::Store;
+use crate::token::people::failures::Source;
 use crate::token::records::user::{ReadUsers, User};
 use crate::token::{Role, Token};
 use std::sync::atomic::Ordering;
@@ -29,6 +30,16 @@ impl Token {
     pub fn admits(&self, name: &str) -> bool {
         let admitted = self.admitted.read();
         admitted.is_empty() || admitted.iter().any(|one| one == name)
+    }
+
+    /// The source that wrong passwords for this user count against, if they must not lock the user. A caller of a service
+    /// can lock only an officer who is named among its users: otherwise it could shut out the one who would revoke it.
+    pub(in crate::token) fn failure_source(&self, user: &User) -> Option<Source> {
+        if user.role == Role::Officer { self.officer_failure_source(&user.name) } else { None }
+    }
+
+    pub(in crate::token) fn officer_failure_source(&self, name: &str) -> Option<Source> {
+        Source::of_caller().filter(|_| !self.admitted.read().iter().any(|one| one == name))
     }
 
     /// `ActionProhibited` if this application may not log in as the user.

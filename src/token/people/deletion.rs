@@ -2,16 +2,16 @@
 
 use crate::audit::{Event, Note};
 use crate::error::{Error, Result};
-use crate::store::{Id, Kind, ReadRecords, Store};
+use crate::store::Kind;
 use crate::token::objects::sharing::take_all;
 use crate::token::policy::Operation;
-use crate::token::records::login::{goes_on, still_good};
+use crate::token::records::client;
+use crate::token::records::login::still_good;
 use crate::token::records::token::ReadOwnRecord;
 use crate::token::records::user::{ReadUsers, nobody};
 use crate::token::resets::reset_key::part_with;
 use crate::token::transaction::Durable;
 use crate::token::{Access, Role, Token};
-use std::collections::BTreeSet;
 
 impl Token {
     /// An officer deletes a user. Answers how many private objects were destroyed with them. Without `destroy`, a user
@@ -40,6 +40,8 @@ impl Token {
             if user.role == Role::Officer {
                 part_with(change, officer, &user, policy)?;
             }
+            // The counter outlives the user, whom a restore may bring back.
+            client::count_logout(change, id)?;
             change.remove(Kind::User, id)?;
             change.audit(access.login, note)?;
             Ok(many)
@@ -47,33 +49,5 @@ impl Token {
         // The user is deleted, whatever this returns: the next look at the file sees it, too.
         let _ = self.look(&store);
         Ok(destroyed)
-    }
-
-    /// Ends the logins of this process to the former token, after the token was initialised anew.
-    pub(in crate::token) fn end_others_logins(&self, store: &Store) {
-        let given = self.verifiers.read().given();
-        given.iter().filter(|login| login.token != store.token_id()).for_each(|login| login.end());
-    }
-
-    /// Ends the logins of this process that do not go on: the user was deleted, has other keys now, or was locked by an
-    /// officer. Looks only at the users that
-    /// `changed` selects.
-    pub(in crate::token) fn end_logins(&self, store: &Store, changed: impl Fn(Id) -> bool) -> Result<()> {
-        let mut given = self.verifiers.read().given();
-        given.retain(|login| !login.ended() && changed(login.user));
-        // A hundred threads that log in at once have a hundred logins of one user.
-        let users: BTreeSet<Id> = given.iter().map(|login| login.user).collect();
-        for id in users {
-            let user = store.user(id)?;
-            for login in given.iter().filter(|login| login.user == id) {
-                match &user {
-                    Some(user) if goes_on(Some(user), login) => {
-                        login.earlier.follow(user.earlier_keys.clone())
-                    }
-                    _ => login.end(),
-                }
-            }
-        }
-        Ok(())
     }
 }

@@ -7,10 +7,12 @@
 //! A service removes the file when its program logs out or ends. After the service itself ended, nobody knows whether other
 //! processes have the secret, such as a web server's next workers. Such a file stays until the machine is restarted.
 
+use super::login_audit::Proof;
 use crate::crypto::{Hash, Secret, derive};
 use crate::error::{Error, Result};
 use crate::store::{Id, ReadRecords, Store};
-use crate::token::records::login::{goes_on, now};
+use crate::token::records::client;
+use crate::token::records::login::now;
 use crate::token::records::user::ReadUsers;
 use crate::token::records::user_keys::UserKeys;
 use crate::token::{Login, Token};
@@ -21,9 +23,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// What a file begins with, in clear: the machine's boot, the user, and when they logged in (seconds since 1970, big-endian).
-/// The user's keys follow, encrypted as in their record.
-const HEAD: usize = 16 + 16 + 8;
+/// A file begins with a plaintext header: the machine's boot id, the user's id, the time of the login (seconds since the boot)
+/// and the user's logout counter, both big-endian u64. Files of 02bb76b have no counter. The user's keys follow, encrypted as
+/// in their record, with this length.
+const KEYS_LENGTH: usize = 12 + 64 + 16;
 
 /// Names the time until the machine is restarted.
 pub fn boot_id() -> io::Result<[u8; 16]> {
@@ -59,7 +62,8 @@ impl Token {
         let secret = Secret::random(32)?;
         let store = self.store()?;
         let written = || {
-            let head = [&boot_id()?[..], &login.user.0, &login.since.to_be_bytes()].concat();
+            let numbers = [login.since.to_be_bytes(), login.logouts.to_be_bytes()];
+            let head = [&boot_id()?[..], &login.user.0, numbers.as_flattened()].concat();
             let keys = login
                 .keys
                 .wrap(&key(&secret, &store, &head))
@@ -102,7 +106,7 @@ impl Token {
     }
 
     /// Logs a user in again by the secret of a login that was kept, if that login would go on. `UserNotLoggedIn` if it would
-    /// not: the user is gone, locked or has new keys, or they logged in longer ago than `most`.
+    /// not: the user is gone, was locked or logged out, has new keys, or they logged in longer ago than `most`.
     pub fn log_in_again(&self, secret: &[u8], most: Option<Duration>) -> Result<Arc<Login>> {
         let store = self.store()?;
         let file = std::fs::read(self.file_of_login(secret)).map_err(|error| match error.kind() {
@@ -110,37 +114,41 @@ impl Token {
             // Such as too many open files, when all programs come back at once.
             _ => Error::FunctionFailed.because(error),
         })?;
-        let head = file.get(..HEAD).ok_or(Error::UserNotLoggedIn)?;
+        let (head, keys) = file.split_last_chunk::<KEYS_LENGTH>().ok_or(Error::UserNotLoggedIn)?;
+        let mut numbers = head.as_chunks().0.iter().skip(4).copied().map(u64::from_be_bytes);
+        let (since, logouts) = (numbers.next().ok_or(Error::UserNotLoggedIn)?, numbers.next());
         let boot = boot_id().map_err(|_| Error::UserNotLoggedIn)?;
-        let since = head.last_chunk().map_or(0, |since| u64::from_be_bytes(*since));
         let age = Duration::from_secs(now().saturating_sub(since));
         let is_late = most.is_some_and(|most| age >= most);
         let id = user(&file, &boot).filter(|_| !is_late).ok_or(Error::UserNotLoggedIn)?;
-        let keys = UserKeys::unwrap(&key(secret, &store, head), &file[HEAD..])
-            .map_err(|_| Error::UserNotLoggedIn)?;
-        self.come_back(&store, id, keys, age)
+        let keys = UserKeys::unwrap(&key(secret, &store, head), keys).map_err(|_| Error::UserNotLoggedIn)?;
+        self.come_back(&store, (id, keys), (age, logouts), Proof::KeptLogin)
     }
 
-    /// Logs in a user who gave their password so long ago, and had these keys. `UserNotLoggedIn` if that login would not go on.
+    /// Restores the login of a user who gave their password `age` ago, and had these keys and this logout counter then.
+    /// `UserNotLoggedIn` if that login has ended.
     pub(super) fn come_back(
         &self,
         store: &Store,
-        id: Id,
-        keys: UserKeys,
-        age: Duration,
+        (id, keys): (Id, UserKeys),
+        (age, logouts): (Duration, Option<u64>),
+        proof: Proof,
     ) -> Result<Arc<Login>> {
         let user = store.user(id)?.ok_or(Error::UserNotLoggedIn)?;
         self.may_log_in_as(&user.name)?;
-        let mut login = Login::new(store.token_id(), user.clone(), keys);
+        let logouts = match logouts {
+            Some(logouts) => logouts,
+            // 02bb76b kept the login, and the service was updated since. Any lock that has a time is later.
+            None if user.last_lock.unwrap_or_default() == 0 => client::logouts_of(store, id)?,
+            None => return Err(Error::UserNotLoggedIn),
+        };
+        let mut login = Login::new(store.token_id(), user.clone(), keys).after_logouts(logouts);
         login.since = now().wrapping_sub(age.as_secs());
-        if !goes_on(Some(&user), &login) {
-            return Err(Error::UserNotLoggedIn);
-        }
         let login = self.let_in(store, Arc::new(login)).map_err(|error| match error {
             Error::PinIncorrect => Error::UserNotLoggedIn,
             other => other,
         })?;
-        self.count_repeat(&login, true);
+        self.record_login(store, &user, proof, false)?;
         self.after_login(&login)?;
         Ok(login)
     }

@@ -4,7 +4,10 @@
 mod clients;
 mod deletion;
 pub mod enrolment;
+mod failures;
 pub mod kept;
+mod login_audit;
+mod logouts;
 pub mod new_keys;
 mod officers;
 mod passwords;
@@ -13,4 +16,5 @@ mod tickets;
 mod users;
 mod verifiers;
 
+pub(in crate::token) use failures::LocalFailures;
 pub(in crate::token) use verifiers::Verifiers;

@@ -8,8 +8,7 @@ use crate::error::{Error, Result};
 use crate::object::Value;
 use crate::store::{BodyKey, Change, Header, Id, Kind, ReadRecords, Store};
 use crate::token::objects::sharing::take_all;
-use crate::token::people::new_keys;
-use crate::token::people::strangers::unknown_names;
+use crate::token::people::{LocalFailures, new_keys};
 use crate::token::policy::Operation;
 use crate::token::records::client;
 use crate::token::records::host;
@@ -87,9 +86,11 @@ impl NewPassword {
         }
         user.keys_for_reset.clear();
         self.set(change, &mut user, &keys)?;
+        client::count_logout(change, former.user)?;
         user.save(change)?;
         let note = Note::of(Event::PasswordReset).user(user.person());
-        let next = Arc::new(Login::new(change.token_id(), user, keys));
+        let logouts = client::logouts_of(change, former.user)?;
+        let next = Arc::new(Login::new(change.token_id(), user, keys).after_logouts(logouts));
         Ok(new_keys::move_objects(change, former, &next, may_wait)?.noted_in(note))
     }
 
@@ -299,6 +300,7 @@ impl Token {
                 return Ok(former.user);
             }
             if present.is_some() && !keeps {
+                client::count_logout(change, user.header.id)?;
                 // The new keys do not open what was encrypted for the old ones.
                 user.former_reset_keys.clear();
                 user.reset_key.clear();
@@ -337,21 +339,20 @@ impl Token {
     /// stay. Officers cannot lock themselves (`ActionProhibited`), so one officer always stays.
     pub fn lock_user(&self, access: Access<'_>, name: &str) -> Result<()> {
         let officer = Self::officer(access, Operation::ManageUsers)?;
-        let (store, has_clients) = (self.store()?, !self.client_ids()?.is_empty());
-        self.write(&store, Durable::AsConfigured, |change| {
+        let store = self.store()?;
+        let id = self.write(&store, Durable::AsConfigured, |change| {
             still_good(change, officer)?;
             let mut user = change.user_named(name)?.ok_or_else(|| nobody(name))?;
             if user.header.id == officer.user {
                 return Err(Error::ActionProhibited.because("an officer is locked by another officer"));
             }
+            client::count_logout(change, user.header.id)?;
             user.bar();
             user.save(change)?;
-            // Their tickets must not work again when the lock ends.
-            if has_clients {
-                client::count_logout(change, user.header.id)?;
-            }
-            change.audit(Some(officer), Note::of(Event::Locked).user(user.person()))
+            change.audit(Some(officer), Note::of(Event::Locked).user(user.person()))?;
+            Ok(user.header.id)
         })?;
+        self.tidy_kept(Some(id));
         // The user is locked, whatever this returns: the next look at the file sees it, too.
         let _ = self.look(&store);
         Ok(())
@@ -365,7 +366,7 @@ impl Token {
             let mut user = change.user_named(name)?.ok_or_else(|| nobody(name))?;
             user.unlock();
             user.save(change)?;
-            change.set_local(&unknown_names(user.header.id), &[])?;
+            LocalFailures::clear(change, user.header.id)?;
             change.audit(Some(officer), Note::of(Event::Unlocked).user(user.person()))
         })
     }

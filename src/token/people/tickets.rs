@@ -5,6 +5,7 @@
 //! for nobody after the client was revoked. Hosts store no tickets.
 
 use super::enrolment::wall_clock;
+use super::login_audit::Proof;
 use crate::crypto::{Secret, derive};
 use crate::error::{Error, Result};
 use crate::store::{Id, ReadRecords, Store};
@@ -12,10 +13,8 @@ use crate::token::marks::{MARK, mark};
 use crate::token::records::client::{self, Client};
 use crate::token::records::user::ReadUsers;
 use crate::token::records::user_keys::UserKeys;
-use crate::token::transaction::Durable;
 use crate::token::{Login, Token};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// What a ticket begins with, in clear: the mark of the user's record, when they logged in, and how often their logins had been
@@ -30,11 +29,9 @@ impl Token {
     /// A ticket for a login of a program on this client.
     pub fn ticket(&self, login: &Login, client: &Client) -> Result<Secret> {
         let store = self.store()?;
-        let logouts = client::logouts_of(&*store, login.user)?;
-        login.logouts.store(logouts, Ordering::Relaxed);
         let user = store.user(login.user)?.filter(|_| !login.ended()).ok_or(Error::UserNotLoggedIn)?;
         let since = wall_clock().saturating_sub(login.age().as_secs());
-        let head = [&mark(&user.header)[..], &since.to_le_bytes(), &logouts.to_le_bytes()].concat();
+        let head = [&mark(&user.header)[..], &since.to_le_bytes(), &login.logouts.to_le_bytes()].concat();
         let keys = login.keys.wrap(&key(&store, client, &head))?;
         Ok(Secret::from([head, keys].concat()))
     }
@@ -60,30 +57,10 @@ impl Token {
         if most.is_some_and(|most| age >= most) || logouts < client::logouts_of(&*store, user)? {
             return Err(Error::UserNotLoggedIn);
         }
-        let come_back = || self.come_back(&store, user, keys.clone(), age);
-        let login = match come_back() {
-            Err(Error::UserNotLoggedIn) => self.catch_up(mark).and_then(|()| come_back())?,
-            login => login?,
-        };
-        login.logouts.store(logouts, Ordering::Relaxed);
-        Ok(login)
-    }
-
-    /// Ends the tickets of a user at all hosts.
-    pub fn end_tickets(&self, user: Id) -> Result<()> {
-        if self.client_ids()?.is_empty() {
-            return Ok(());
+        let come_back = || self.come_back(&store, (user, keys.clone()), (age, Some(logouts)), Proof::Ticket);
+        match come_back() {
+            Err(Error::UserNotLoggedIn) => self.catch_up(mark).and_then(|()| come_back()),
+            login => login,
         }
-        // A host that is cut off does it, too.
-        self.write(&*self.store()?, Durable::OnDisk, |change| client::count_logout(change, user))
-    }
-
-    /// Tells of a login whether its ticket was ended, at whatever host.
-    pub fn ended_tickets(&self) -> Result<impl Fn(&Login) -> bool + use<>> {
-        let all = client::logouts(&*self.store()?)?;
-        Ok(move |login: &Login| {
-            all.iter()
-                .any(|(user, count)| *user == login.user && login.logouts.load(Ordering::Relaxed) < *count)
-        })
     }
 }

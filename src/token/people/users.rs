@@ -5,6 +5,7 @@ use crate::config::ResetPolicy;
 use crate::error::{Error, Result};
 use crate::store::{Kind, ReadRecords};
 use crate::token::people::new_keys;
+use crate::token::records::client;
 use crate::token::records::login::still_good;
 use crate::token::records::token::ReadOwnRecord;
 use crate::token::records::user::{ReadUsers, User};
@@ -84,9 +85,14 @@ impl Token {
             let may_wait = change.member_id().is_some() || !user.earlier_keys.unlinked.is_empty();
             let renewed = new_keys::own_password(change, policy, &mut user, login, end_logins)?;
             user.set_password(stretch, &kek, renewed.as_ref().unwrap_or(&login.keys))?;
+            if renewed.is_some() {
+                client::count_logout(change, login.user)?;
+            }
+            let logouts = client::logouts_of(change, login.user)?;
             user.save(change)?;
             let mut note = Note::of(Event::PasswordChanged).user(user.person());
-            let renewed = renewed.map(|keys| Arc::new(Login::new(change.token_id(), user, keys)));
+            let renewed = renewed
+                .map(|keys| Arc::new(Login::new(change.token_id(), user, keys).after_logouts(logouts)));
             if let Some(next) = &renewed {
                 note = new_keys::move_objects(change, login, next, may_wait)?.noted_in(note);
             }

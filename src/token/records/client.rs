@@ -118,21 +118,16 @@ fn version(records: &impl ReadRecords, id: Id) -> Result<u64> {
 }
 
 /// The id of a user's record of logouts, and the other way round.
-fn mirrored(id: Id) -> Id {
+pub(in crate::token) fn mirrored(id: Id) -> Id {
     Id(id.0.map(|byte| !byte))
 }
 
-/// How often the logins of a user were ended at all clients.
+/// How often all logins of a user were ended.
 pub(in crate::token) fn logouts_of(records: &impl ReadRecords, user: Id) -> Result<u64> {
     version(records, mirrored(user))
 }
 
-/// The same for all users.
-pub(in crate::token) fn logouts(records: &impl ReadRecords) -> Result<Vec<(Id, u64)>> {
-    let all = records.find(Kind::Object, &[LOGOUTS], &[])?;
-    Ok(all.iter().map(|header| (mirrored(header.id), header.version)).collect())
-}
-
+/// Ends all present logins of a user. Call it before changing the user's record, so that other hosts receive it first.
 pub(in crate::token) fn count_logout(change: &mut Change<'_>, user: Id) -> Result<()> {
     put(change, (LOGOUTS, mirrored(user)), &[], &[])
 }

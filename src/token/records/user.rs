@@ -1,6 +1,6 @@
 //! The record of a user. Its fields are numbered, and encoded in the same form as an object's attributes.
 //!
-//! Users and the token's own record share their numbers. 19, 21, 29 and all from 31 on are free.
+//! Users and the token's own record share their numbers. 19, 21, 29 and all from 33 on are free.
 
 use crate::crypto::Secret;
 use crate::error::{Error, Result};
@@ -11,6 +11,7 @@ use crate::token::records::earlier_keys::EarlierKeys;
 use crate::token::records::host;
 use crate::token::records::resets::{self, Former, Part, Request, ResetKeyId, Shares};
 use crate::token::records::user_keys::{Stretch, UserKeys};
+use std::time::SystemTime;
 
 const NAME: u64 = 1;
 /// The role: 0 for an officer, 1 for a user.
@@ -53,6 +54,13 @@ const ASTRAY: u64 = 25;
 const RESET_WHICH: u64 = 26;
 /// Up to 16 earlier reset keys that an officer received, each as fields 26 and 9. Absent for none.
 const FORMER_RESET_KEYS: u64 = 28;
+/// A tag of 16 bytes for each wrong password that is counted in [`FAILURES`] (`people/failures.rs`). Absent for none.
+const FAILURE_TAGS: u64 = 31;
+/// When an officer last locked the user, in milliseconds since 1970; 0 for never. Builds up to 02bb76b drop it.
+const LAST_LOCK: u64 = 32;
+
+/// Identifies a wrong password that was counted.
+pub type FailureTag = [u8; 16];
 
 /// The number of failures of a user whom an officer locked. No number of wrong passwords reaches it.
 const BARRED: u32 = u32::MAX;
@@ -80,6 +88,9 @@ pub struct User {
     pub part: Part,
     /// Wrong passwords since the last right one.
     pub failures: u32,
+    pub failure_tags: Vec<FailureTag>,
+    /// The time of the last lock by an officer that this version knows of. `None` if an older build wrote it.
+    pub last_lock: Option<u64>,
     pub credential: u64,
     /// Somebody else gave the password, or may know the keys under it.
     pub given: bool,
@@ -130,6 +141,8 @@ impl User {
             request: None,
             part: Part::Holds,
             failures: 0,
+            failure_tags: Vec::new(),
+            last_lock: Some(0),
             credential: 0,
             given: true,
         })
@@ -164,6 +177,8 @@ impl User {
             },
             part: Part::of(fields.number(PART)).ok_or_else(damaged)?,
             failures: small(FAILURES)?,
+            failure_tags: fields.bytes(FAILURE_TAGS).as_chunks().0.to_vec(),
+            last_lock: fields.number(LAST_LOCK),
             credential: number(CREDENTIAL)?,
             given: fields.number(OWN_PASSWORD).is_none(),
         })
@@ -185,7 +200,11 @@ impl User {
             (RESET_KEY, bytes(&self.reset_key)),
             (FAILURES, Value::Ulong(self.failures.into())),
             (CREDENTIAL, Value::Ulong(self.credential)),
+            (LAST_LOCK, Value::Ulong(self.last_lock.unwrap_or_default())),
         ]);
+        if !self.failure_tags.is_empty() {
+            fields.set(FAILURE_TAGS, bytes(self.failure_tags.as_flattened()));
+        }
         let mut terms = vec![name_term(&self.name)];
         if self.role == Role::Officer {
             terms.push(officer_term());
@@ -236,8 +255,13 @@ impl User {
     /// Clears the failures, and raises the record's strictness to the next even number. So this version wins over one
     /// in which another host counted failures before it received this one. A lock makes the number odd.
     pub fn unlock(&mut self) {
-        self.failures = 0;
+        self.clear_failures();
         self.header.set_strictness((self.header.strictness() | 1) + 1);
+    }
+
+    pub fn clear_failures(&mut self) {
+        self.failures = 0;
+        self.failure_tags.clear();
     }
 
     /// The user chose a password, which brought keys that nobody else ever had. If two hosts changed the record
@@ -246,10 +270,24 @@ impl User {
         self.header.set_strictness(self.header.strictness() + RENEWED);
     }
 
-    /// An officer locks the user. This also ends the user's logins, unlike a lock after wrong passwords. It wins over a
-    /// password that the user, or whoever has the password, chooses on another host meanwhile.
+    /// An officer locks the user. This also ends the user's logins, unlike a lock after wrong passwords.
     pub fn bar(&mut self) {
-        self.failures = BARRED;
+        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
+        self.bar_as_of(now.max(self.last_lock.unwrap_or_default() + 1));
+    }
+
+    /// Takes over an officer's lock from a conflicting version of the record, unless this version knew of that lock and so
+    /// has lifted it. Otherwise whoever has the password could undo a lock by changing the password on another host.
+    pub fn inherit_lock(&mut self, other: &User) {
+        match (self.last_lock, other.last_lock) {
+            (Some(known), Some(lock)) if lock > known && other.is_barred() => self.bar_as_of(lock),
+            (Some(known), Some(lock)) => self.last_lock = Some(known.max(lock)),
+            _ => {}
+        }
+    }
+
+    fn bar_as_of(&mut self, time: u64) {
+        (self.failures, self.last_lock) = (BARRED, Some(time));
         self.renew();
         self.lock();
     }

@@ -123,3 +123,28 @@ fn an_officer_stops_a_user_at_once_and_nothing_is_lost() {
         assert!(hers.ended(), "the old login stays ended");
     }
 }
+
+/// Two hosts changed alice's record independently, and the version without the lock won.
+#[test]
+fn a_lock_outlives_a_password_that_was_chosen_on_another_host() {
+    use crate::token::cluster::reconciliation::inherit;
+    let house = House::new();
+    let token = house.process();
+    let (store, so) = (token.store().unwrap(), login(&token, Role::Officer, "so"));
+    let id = alice(&token).user;
+    let before = store.whole(id).unwrap().unwrap();
+    token.lock_user(access(&so), "alice").unwrap();
+    let locked = store.whole(id).unwrap().unwrap();
+    store.write(|change| change.adopt(&before)).unwrap();
+    for _ in 0..3 {
+        token.change_password(access(&alice(&token)), b"pw-alice", b"pw-alice", true).unwrap();
+    }
+    let (thief, is_locked) = (alice(&token), || token.user("alice").unwrap().unwrap().locked);
+    store.write(|change| inherit(change, &locked)).unwrap();
+    assert!(is_locked());
+    token.unlock(access(&so), "alice").unwrap();
+    looks(&token);
+    assert!(thief.ended());
+    store.write(|change| inherit(change, &locked)).unwrap();
+    assert!(!is_locked(), "the officer knew of that lock");
+}

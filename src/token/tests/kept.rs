@@ -70,14 +70,17 @@ fn a_kept_login_ends_with_what_ends_the_user() {
     let house = House::new();
     let token = house.process();
     let officer = login(&token, Role::Officer, "so");
-    let (secret, _) = kept(&token, "user");
+    let (secret, file) = kept(&token, "user");
+    let content = std::fs::read(&file).unwrap();
     token.admit_only(&["somebody else".into()]);
     assert!(token.log_in_again(&secret, None).is_err(), "this client may not log in as the user");
     token.admit_only(&[]);
     token.lock_user(access(&officer), "user").unwrap();
     assert!(refused(&token, &secret, None));
     token.unlock(access(&officer), "user").unwrap();
-    assert!(!refused(&token, &secret, None), "the password is the same");
+    std::fs::write(&file, content).unwrap();
+    assert!(refused(&token, &secret, None), "a lock ends it for good, even if its file is put back");
+    let (secret, _) = kept(&token, "user");
     let user = login(&token, Role::User, "user");
     token.change_password(access(&user), b"pw-user", b"pw-user", true).unwrap();
     assert!(refused(&token, &secret, None), "the user has new keys");
@@ -91,4 +94,25 @@ fn a_kept_login_ends_with_what_ends_the_user() {
     assert!(file.exists());
     token.tidy_kept(Some(user.user));
     assert!(!file.exists() && refused(&token, &secret, None));
+}
+
+/// The service of 02bb76b wrote no logout counter into the file.
+#[test]
+fn a_login_that_the_previous_release_kept_survives_the_update() {
+    let house = House::new();
+    let token = house.process();
+    let user = login(&token, Role::User, "user");
+    token.log_out_everywhere(user.user).unwrap();
+    let (secret, file) = kept(&token, "user");
+    let head = &std::fs::read(&file).unwrap()[..40];
+    let purpose = [b"strongroom kept login", head].concat();
+    let key = crate::crypto::derive::hkdf_sha256(&user.token.0, &secret, &purpose, 32);
+    let content = [head, &user.keys.wrap(&key).unwrap()].concat();
+    std::fs::write(&file, &content).unwrap();
+    assert!(!refused(&token, &secret, None));
+    let officer = login(&token, Role::Officer, "so");
+    token.lock_user(access(&officer), "user").unwrap();
+    token.unlock(access(&officer), "user").unwrap();
+    std::fs::write(&file, &content).unwrap();
+    assert!(refused(&token, &secret, None));
 }

@@ -9,13 +9,17 @@ fn record(token: &Token, name: &str) -> User {
     token.store().unwrap().user_named(name).unwrap().unwrap()
 }
 
+fn guess(number: usize) -> Vec<u8> {
+    format!("guess {number}").into_bytes()
+}
+
 #[test]
 fn failures_count_across_processes() {
     let house = House::new();
     let tokens = [house.process(), house.process()];
     tokens[0].log_in(Role::User, Some("bob"), b"pw-bob").unwrap();
     for attempt in 0..5 {
-        let wrong = tokens[attempt % 2].log_in(Role::User, Some("bob"), b"guess");
+        let wrong = tokens[attempt % 2].log_in(Role::User, Some("bob"), &guess(attempt));
         assert_eq!(wrong.err(), Some(Error::PinIncorrect), "attempt {attempt}");
     }
     for token in &tokens {
@@ -27,16 +31,16 @@ fn failures_count_across_processes() {
 }
 
 /// What a dozen processes get that log in as bob at the same time.
-fn logins_at_once(house: &House, password: &[u8]) -> Vec<Option<Error>> {
+fn logins_at_once(house: &House, password: fn(usize) -> Vec<u8>) -> Vec<Option<Error>> {
     let start = std::sync::Barrier::new(12);
-    let attempt = || {
+    let attempt = |number| {
         let token = house.process();
         token.ready().unwrap();
         start.wait();
-        token.log_in(Role::User, Some("bob"), password).err()
+        token.log_in(Role::User, Some("bob"), &password(number)).err()
     };
     std::thread::scope(|scope| {
-        let all: Vec<_> = (0..12).map(|_| scope.spawn(attempt)).collect();
+        let all: Vec<_> = (0..12).map(|number| scope.spawn(move || attempt(number))).collect();
         all.into_iter().map(|one| one.join().unwrap()).collect()
     })
 }
@@ -44,7 +48,7 @@ fn logins_at_once(house: &House, password: &[u8]) -> Vec<Option<Error>> {
 #[test]
 fn right_passwords_at_once_lock_nobody() {
     let house = House::new();
-    assert_eq!(logins_at_once(&house, b"pw-bob"), vec![None; 12]);
+    assert_eq!(logins_at_once(&house, |_| b"pw-bob".into()), vec![None; 12]);
     let bob = house.process().users().unwrap().into_iter().find(|user| user.name == "bob").unwrap();
     assert!(!bob.locked && bob.failures == 0);
 }
@@ -52,9 +56,24 @@ fn right_passwords_at_once_lock_nobody() {
 #[test]
 fn wrong_passwords_at_once_are_tried_no_more_often_than_one_after_another() {
     let house = House::new();
-    let answers = logins_at_once(&house, b"guess");
+    let answers = logins_at_once(&house, guess);
     let count = |error| answers.iter().filter(|answer| **answer == Some(error)).count();
     assert_eq!((count(Error::PinIncorrect), count(Error::PinLocked)), (5, 7));
+}
+
+#[test]
+fn one_wrong_password_counts_once_and_is_stretched_once() {
+    let house = House::new();
+    assert_eq!(logins_at_once(&house, |_| guess(0)), vec![Some(Error::PinIncorrect); 12]);
+    let token = house.process();
+    let salt = record(&token, "bob").stretch.salt;
+    let before = computed(&salt);
+    for _ in 0..20 {
+        assert_eq!(token.log_in(Role::User, Some("bob"), &guess(0)).err(), Some(Error::PinIncorrect));
+    }
+    assert_eq!((record(&token, "bob").failures, computed(&salt) - before), (1, 1));
+    token.log_in(Role::User, Some("bob"), b"pw-bob").unwrap();
+    assert!(record(&token, "bob").failure_tags.is_empty());
 }
 
 #[test]
@@ -104,9 +123,9 @@ fn threads_that_log_in_together_stretch_the_password_once() {
 fn each_thread_with_a_wrong_password_counts() {
     let house = House::new();
     let token = house.process();
-    let guess = || token.log_in(Role::User, Some("bob"), b"guess").err();
+    let attempt = |number| token.log_in(Role::User, Some("bob"), &guess(number)).err();
     let answers: Vec<_> = std::thread::scope(|scope| {
-        let all: Vec<_> = (0..12).map(|_| scope.spawn(guess)).collect();
+        let all: Vec<_> = (0..12).map(|number| scope.spawn(move || attempt(number))).collect();
         all.into_iter().map(|one| one.join().unwrap()).collect()
     });
     let count = |error| answers.iter().filter(|answer| **answer == Some(error)).count();
@@ -144,8 +163,8 @@ fn attempts_that_an_earlier_build_left_are_nothing() {
     store.write(with_attempts).unwrap();
     // The record was written without its terms, so it is found only by its id.
     let log_in = |password: &[u8]| token.log_in(Role::User, Some(&id.to_string()), password).err();
-    for _ in 0..4 {
-        assert_eq!(log_in(b"guess"), Some(Error::PinIncorrect));
+    for number in 0..4 {
+        assert_eq!(log_in(&guess(number)), Some(Error::PinIncorrect));
     }
     assert_eq!(log_in(b"pw-bob"), None);
 }

@@ -232,8 +232,8 @@ fn what_gets_stricter_and_locks_count_above_versions() {
     token.modify(access(&alice), handle, vec![(CKA_SENSITIVE, Value::Bool(true))]).unwrap();
     let sensitive = flags(Kind::Object);
     assert!(sensitive > loose && sensitive & 1 == 1, "{loose} {sensitive}");
-    for _ in 0..house.config.max_failures {
-        let _ = token.log_in(Role::User, None, b"bob:wrong-pw");
+    for guess in 0..house.config.max_failures {
+        let _ = token.log_in(Role::User, None, format!("bob:wrong-{guess}").as_bytes());
     }
     let locked = flags(Kind::User);
     assert_eq!(locked % 2, 1);

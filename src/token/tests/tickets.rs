@@ -34,11 +34,11 @@ fn a_ticket_is_good_for_its_client_until_the_login_is_ended() {
         assert!(is_refused(&token, &altered, &web1) && is_refused(&token, &ticket[..place], &web1));
     }
 
-    other_host.end_tickets(user.user).unwrap();
+    other_host.log_out_everywhere(user.user).unwrap();
     let later = login(&token, Role::User, "user");
     let next = token.ticket(&later, &web1).unwrap();
-    let has_ended = token.ended_tickets().unwrap();
-    assert!(has_ended(&user) && has_ended(&again) && !has_ended(&later));
+    token.look(&token.store().unwrap()).unwrap();
+    assert!(user.ended() && again.ended() && !later.ended());
     assert!(is_refused(&token, &ticket, &web1) && !is_refused(&token, &next, &web1));
 
     let officer = login(&token, Role::Officer, "so");

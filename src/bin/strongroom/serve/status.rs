@@ -58,7 +58,7 @@ impl Logout {
         let name = &self.name;
         let next = "Restart or reload those that do not log in again by themselves, such as web servers.";
         let sentence = match count {
-            0 => format!("No program is logged in as {name}."),
+            0 => format!("No program at this service is logged in as {name}."),
             1 => format!("The login of {name} ended in 1 program.\n{next}"),
             _ => format!("The logins of {name} ended in {count} programs.\n{next}"),
         };

@@ -1,0 +1,272 @@
+//! What an operator relies on during an incident: locks and logouts end logins for good, stale PINs lock nobody, and the audit
+//! log shows who logged in from where. Each is tried in process, at a socket and over TLS, where it applies.
+
+use cryptoki_sys::*;
+use pkcs11_tests::keys::{bytes, number, sign};
+use pkcs11_tests::network::{Host, answer, enroll, program, refusal, soon, strongroom};
+use pkcs11_tests::{Module, PIN, RW, SO_PIN, call, cheap_config, make_user};
+use serde_json::Value;
+use std::path::{Path, PathBuf};
+
+/// A token with the user's key `site`, and its service.
+struct Site {
+    host: Host,
+    config: PathBuf,
+    folder: tempfile::TempDir,
+}
+
+impl Site {
+    fn new() -> Site {
+        let (folder, config) = cheap_config();
+        answer(&config, &["cluster", "activate"]);
+        make_user(&config, "user", PIN);
+        answer(&config, &["key", "create", "site"]);
+        Site { host: Host::start(&config), config, folder }
+    }
+
+    fn socket_client(&self) -> PathBuf {
+        self.host.service().client.clone()
+    }
+
+    fn enroll(&self, name: &str, more: &[&str]) -> PathBuf {
+        enroll(&[&self.host], name, more)
+    }
+
+    fn run(&self, words: &[&str]) -> Value {
+        answer(&self.config, words)
+    }
+
+    fn file(&self, name: &str, content: &[u8]) -> String {
+        let path = self.folder.path().join(name);
+        std::fs::write(&path, content).expect("a file");
+        path.display().to_string()
+    }
+
+    fn user(&self, name: &str) -> Value {
+        let users = self.run(&["user", "list"])["users"].take();
+        users
+            .as_array()
+            .expect("users")
+            .iter()
+            .find(|user| user["username"] == name)
+            .expect("the user")
+            .clone()
+    }
+
+    fn audit(&self, event: &str) -> Vec<Value> {
+        let output = strongroom(&self.config, &["audit", "list", "--json", "--event", event]).output();
+        let lines = String::from_utf8(output.expect("the log").stdout).expect("text");
+        lines.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect()
+    }
+}
+
+struct Signer {
+    module: Module,
+    session: CK_SESSION_HANDLE,
+    key: CK_OBJECT_HANDLE,
+}
+
+impl Signer {
+    fn new(config: &Path) -> Signer {
+        let module = program(config);
+        let session = module.user();
+        let found = module.find(session, &[bytes(CKA_LABEL, b"site"), number(CKA_CLASS, CKO_PRIVATE_KEY)]);
+        let signer = Signer { key: found.expect("a search")[0], module, session };
+        assert_eq!(signer.sign(), CKR_OK);
+        signer
+    }
+
+    fn sign(&self) -> CK_RV {
+        sign(&self.module, self.session, self.key)
+    }
+}
+
+fn stderr(config: &Path, words: &[&str]) -> String {
+    let output = strongroom(config, words).output().expect("strongroom");
+    assert!(output.status.success(), "{words:?}");
+    String::from_utf8_lossy(&output.stderr).into_owned()
+}
+
+fn has(text: &str, wanted: &str) {
+    assert!(text.contains(wanted), "no {wanted:?} in: {text}");
+}
+
+#[test]
+fn an_idle_program_is_logged_out_for_good() {
+    let mut site = Site::new();
+    let configs = [site.config.clone(), site.socket_client(), site.enroll("web1", &["--users", "user"])];
+    let (passphrase, backup) =
+        (site.file("passphrase", b"a-long-passphrase"), site.folder.path().join("backup"));
+    let backup = backup.to_str().expect("text");
+    site.run(&["backup", "create", "--out", backup, "--passphrase-file", &passphrase]);
+    let restore = ["backup", "restore", backup, "--force", "--passphrase-file", &passphrase];
+    let incidents: [(&str, &[&[&str]]); 6] = [
+        ("unlock", &[&["user", "lock", "user"], &["user", "unlock", "user"]]),
+        ("new password", &[&["user", "lock", "user"], &["user", "set-password", "user"]]),
+        ("logout", &[]),
+        ("lock and restore", &[&["user", "lock", "user"], &restore, &["user", "unlock", "user"]]),
+        ("ended logins and restore", &[&["user", "set-password", "user", "--end-logins"], &restore]),
+        ("deletion and restore", &[&["user", "delete", "user", "--destroy-objects"], &restore]),
+    ];
+    for (name, commands) in incidents {
+        for restarts in [false, true] {
+            let signers = configs.each_ref().map(|config| Signer::new(config));
+            if commands.is_empty() {
+                assert_eq!(site.host.serve(&["logout", "user"])["logins"], 2);
+            }
+            if restarts {
+                site.host.kill();
+            }
+            commands.iter().for_each(|words| drop(site.run(words)));
+            if restarts {
+                site.host.restart(&[]);
+            }
+            for (signer, config) in signers.iter().zip(&configs) {
+                // A search sees the file as it is now, whereas a key may be used for 50 ms more.
+                let found = signer.module.find(signer.session, &[number(CKA_CLASS, CKO_PRIVATE_KEY)]);
+                let case = format!("{name}, restart: {restarts}, {}", config.display());
+                assert!(found.unwrap_or_default().is_empty(), "{case}");
+                assert_ne!(signer.sign(), CKR_OK, "{case}");
+                assert_eq!(signer.module.login(signer.session, CKU_USER, PIN), Ok(()), "{case}");
+                assert_eq!(call!(signer.module, C_Finalize, std::ptr::null_mut()), CKR_OK);
+            }
+        }
+    }
+}
+
+#[test]
+fn a_stale_or_empty_pin_locks_nobody_and_leaves_few_entries() {
+    let site = Site::new();
+    for config in [site.config.clone(), site.socket_client(), site.enroll("web1", &["--users", "user"])] {
+        let before = site.audit("login-failed").len();
+        let module = program(&config);
+        let session = module.session(RW).expect("a session");
+        for _ in 0..200 {
+            for pin in [&b"last-year"[..], b"user:last-year", b"", b"user:", b"gone:password"] {
+                assert_eq!(module.login(session, CKU_USER, pin), Err(CKR_PIN_INCORRECT));
+            }
+            assert!(module.login(session, CKU_SO, b"user:x").is_err());
+        }
+        assert_eq!(site.user("user")["failures"], 1);
+        let entries = site.audit("login-failed").len() - before;
+        assert!((1..=15).contains(&entries), "{entries} entries for {}", config.display());
+        assert_eq!(module.login(session, CKU_USER, PIN), Ok(()));
+        assert_eq!(site.user("user")["failures"], 0);
+    }
+    // Each command is a new process, as the workers of a forking server are.
+    let (stale, before) = (site.file("stale", b"last-year \n"), site.audit("login-failed").len());
+    for _ in 0..8 {
+        has(&refusal(&site.config, &["key", "list", "--password-file", &stale]), "ends with white space");
+    }
+    assert_eq!(site.audit("login-failed").len(), before + 2);
+    for content in [&b""[..], b"\n", b"\xef\xbb\xbf\r\n"] {
+        let empty = site.file("empty", content);
+        has(&refusal(&site.config, &["key", "list", "--password-file", &empty]), "empty is empty");
+    }
+    assert_eq!(site.user("user")["failures"], 1);
+}
+
+fn officer_flags(module: &Module) -> CK_FLAGS {
+    let mut info = CK_TOKEN_INFO::default();
+    assert_eq!(call!(module, C_GetTokenInfo, 0, &mut info), CKR_OK);
+    info.flags & (CKF_SO_PIN_COUNT_LOW | CKF_SO_PIN_FINAL_TRY | CKF_SO_PIN_LOCKED)
+}
+
+/// Gives five wrong officer PINs, after which the right one is refused, too.
+fn guess_officer_pin(module: &Module) -> CK_SESSION_HANDLE {
+    let session = module.session(RW).expect("a session");
+    for guess in 0..5 {
+        assert_eq!(
+            module.login(session, CKU_SO, format!("guess {guess}").as_bytes()),
+            Err(CKR_PIN_INCORRECT)
+        );
+    }
+    assert_eq!(module.login(session, CKU_SO, SO_PIN), Err(CKR_PIN_LOCKED));
+    assert_eq!(officer_flags(module), CKF_SO_PIN_COUNT_LOW | CKF_SO_PIN_LOCKED);
+    session
+}
+
+/// Threat model, "Clients on other machines": a client's key
+#[test]
+fn a_caller_that_does_not_name_the_officer_shuts_out_only_itself() {
+    let mut site = Site::new();
+    let other = program(&site.enroll("other", &[]));
+    for config in [site.socket_client(), site.enroll("any", &[])] {
+        let module = program(&config);
+        let session = guess_officer_pin(&module);
+        site.host.restart(&[]);
+        assert_eq!(module.login(session, CKU_SO, SO_PIN), Err(CKR_PIN_LOCKED), "a restart changes nothing");
+        assert_eq!((&site.user("so")["failures"], officer_flags(&other)), (&0.into(), 0));
+        site.run(&["user", "unlock", "so"]);
+        assert_eq!(module.login(session, CKU_SO, SO_PIN), Ok(()));
+    }
+    assert_eq!(site.audit("locked")[1]["process"]["client"], "any");
+    site.run(&["serve", "revoke", "any"]);
+}
+
+#[test]
+fn the_advice_for_a_locked_only_officer_works() {
+    let site = Site::new();
+    guess_officer_pin(&program(&site.enroll("admin", &["--users", "so"])));
+    let advice = refusal(&site.config, &["serve", "revoke", "admin"]);
+    has(&advice, "max_failures = 6");
+    has(&advice, "user unlock so");
+    let usual = std::fs::read_to_string(&site.config).expect("configuration");
+    let raised =
+        site.file("raised.toml", usual.replace("[slot.kdf]", "max_failures = 6\n[slot.kdf]").as_bytes());
+    answer(Path::new(&raised), &["user", "unlock", "so"]);
+    site.run(&["serve", "revoke", "admin"]);
+}
+
+#[test]
+fn a_client_without_users_gets_a_warning() {
+    let site = Site::new();
+    let invite = ["serve", "enroll", "any", "--hosts", "a:1"];
+    assert_eq!(stderr(&site.config, &[&invite[..], &["--users", "user"]].concat()), "");
+    let doctor = || site.run(&["doctor", "--quick"]).to_string();
+    assert!(!doctor().contains("any user"));
+    has(&stderr(&site.config, &invite), "--users");
+    has(&doctor(), "lock any crypto user: any");
+}
+
+#[test]
+fn the_audit_log_has_each_machines_login_at_once() {
+    let mut site = Site::new();
+    let clients = ["one", "two"].map(|name| site.enroll(name, &["--users", "user"]));
+    let signers = [&clients[0], &clients[1], &clients[1]].map(|client| Signer::new(client));
+    site.host.restart(&[]);
+    soon("it signs again", || signers[1].sign() == CKR_OK);
+    let session = program(&clients[0]);
+    let refused = session.login_user(session.session(RW).expect("a session"), CKU_SO, b"so", SO_PIN);
+    assert_eq!(refused, Err(CKR_ACTION_PROHIBITED));
+    site.host.serve(&["logout", "user"]);
+    site.host.kill();
+
+    let summary = |entry: &Value| {
+        Some((entry["process"]["client"].as_str()?.to_owned(), entry["details"]["via"].as_str().is_some()))
+    };
+    let logins: Vec<_> = site.audit("login").iter().filter_map(summary).collect();
+    assert_eq!(logins, [("one".into(), false), ("two".into(), false), ("two".into(), true)]);
+    let failed = &site.audit("login-failed")[0];
+    assert!(failed["user"]["name"] == "so" && failed["process"]["client"] == "one", "{failed}");
+    let logouts = site.audit("logout");
+    assert!(
+        logouts.iter().any(|entry| entry["details"]["logins"] == "all" && entry["user"]["name"] == "user")
+    );
+}
+
+#[test]
+fn a_seal_passphrase_is_the_same_in_each_encoding() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let (config, file) = (folder.path().join("config.toml"), folder.path().join("passphrase"));
+    let text = "[[slot]]\npath = \"token.db\"\n[slot.seal]\npassphrase_file = \"passphrase\"\n\
+                [slot.kdf]\nmemory_kib = 8192\npasses = 1\n";
+    std::fs::write(&config, text).expect("configuration");
+    std::fs::write(&file, b"\xef\xbb\xbfa long passphrase\r\n").expect("a file");
+    answer(&config, &["cluster", "activate"]);
+    let utf_16: Vec<u8> = "\u{feff}a long passphrase\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
+    for content in [&b"a long passphrase"[..], &utf_16] {
+        std::fs::write(&file, content).expect("a file");
+        answer(&config, &["user", "list"]);
+    }
+}
