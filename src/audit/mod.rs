@@ -25,6 +25,7 @@ use std::fmt::Display;
 use std::mem::ManuallyDrop;
 use std::sync::OnceLock;
 use std::time::SystemTime;
+use strongroom_client::text::escape_json;
 
 macro_rules! events {
     ($($(#[doc = $says:literal])* $event:ident = $name:literal,)*) => {
@@ -374,9 +375,12 @@ impl Entry {
         }
     }
 
-    /// The entry's line, without a newline.
+    /// The entry's line, without a newline. It is escaped before it is hashed, so exports and the system's logger can pass
+    /// it on byte for byte.
     pub fn line(&self) -> Result<Vec<u8>> {
-        serde_json::to_vec(self).map_err(|e| Error::GeneralError.because(format_args!("audit entry: {e}")))
+        let json = serde_json::to_string(self)
+            .map_err(|e| Error::GeneralError.because(format_args!("audit entry: {e}")))?;
+        Ok(escape_json(&json).as_bytes().to_vec())
     }
 
     /// `None` if the line is no entry.

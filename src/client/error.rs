@@ -7,6 +7,8 @@
 //! To add a code, add a row to the table below: its name, its number, what it means here, and what to do about it
 //! (`strongroom explain`).
 
+pub use crate::text::printable;
+
 use cryptoki_sys::*;
 use std::cell::{Cell, RefCell};
 use std::fmt::Display;
@@ -383,21 +385,6 @@ pub fn succeeds<T>(work: impl FnOnce() -> Result<T>) -> bool {
 pub fn quietly<T>(work: impl FnOnce() -> T) -> T {
     let _before = QuietBefore(QUIET.replace(true));
     work()
-}
-
-/// Makes text from outside safe to show and to log. Escapes control characters, line breaks, invisible characters,
-/// and those that change the direction of writing.
-pub fn printable(text: &str) -> String {
-    let hides = |c: char| {
-        c.is_control()
-            || matches!(c, '\u{ad}' | '\u{61c}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}')
-            || matches!(c, '\u{2060}'..='\u{206f}' | '\u{feff}' | '\u{e0000}'..='\u{e007f}')
-    };
-    let mut shown = String::with_capacity(text.len());
-    for c in text.chars() {
-        if hides(c) { shown.extend(c.escape_default()) } else { shown.push(c) }
-    }
-    shown
 }
 
 impl Display for Error {

@@ -1,9 +1,67 @@
-//! Text files as people save them: UTF-8 with or without a byte-order mark, and UTF-16, which `>` in Windows
-//! PowerShell writes.
+//! Text from outside: reading text files, and escaping untrusted text for terminals, logs and JSON.
+//!
+//! Files may be UTF-8 with or without a byte-order mark, or UTF-16, which `>` in Windows PowerShell writes.
+//! [`needs_escape`] decides which characters no output passes on; each output format has its own notation for them.
 
+use std::borrow::Cow;
+use std::fmt::Write;
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
+
+/// The maximum length of a log message in bytes, after escaping.
+const MAX_LOG_MESSAGE_BYTES: usize = 1024;
+
+/// Whether a character could forge or hide text: controls (C0, DEL, C1), line separators, invisible characters, and
+/// bidirectional overrides.
+pub fn needs_escape(c: char) -> bool {
+    c.is_control()
+        || matches!(c, '\u{ad}' | '\u{61c}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}')
+        || matches!(c, '\u{2060}'..='\u{206f}' | '\u{feff}' | '\u{e0000}'..='\u{e007f}')
+}
+
+/// Lets `escape` write each character that [`needs_escape`], except those in `keep`.
+pub fn escape_with<'a>(text: &'a str, keep: &[char], escape: impl Fn(char, &mut String)) -> Cow<'a, str> {
+    let is_unsafe = |c: char| !matches!(c, ' '..='~') && needs_escape(c) && !keep.contains(&c);
+    let Some(first) = text.find(is_unsafe) else { return Cow::Borrowed(text) };
+    let mut escaped = text[..first].to_owned();
+    for c in text[first..].chars() {
+        if is_unsafe(c) { escape(c, &mut escaped) } else { escaped.push(c) }
+    }
+    Cow::Owned(escaped)
+}
+
+/// Makes untrusted text safe to show within one line.
+pub fn printable(text: &str) -> String {
+    escape_with(text, &[], |c, out| out.extend(c.escape_default())).into_owned()
+}
+
+/// As [`printable`], for text with a layout of its own: newlines and tabs stay.
+pub fn printable_lines(text: &str) -> Cow<'_, str> {
+    escape_with(text, &['\n', '\t'], |c, out| out.extend(c.escape_default()))
+}
+
+/// Makes a message safe for a log: one line of bounded length. A truncated message ends with `…`.
+pub fn log_message(text: &str) -> String {
+    let mut message = printable(text);
+    if message.len() > MAX_LOG_MESSAGE_BYTES {
+        let end = (0..=MAX_LOG_MESSAGE_BYTES).rfind(|end| message.is_char_boundary(*end));
+        message.truncate(end.unwrap_or(0));
+        message.push('…');
+    }
+    message
+}
+
+/// Rewrites serialized JSON so that unsafe characters in its strings are `\uXXXX` escapes (RFC 8259 §7). The values do not
+/// change. Newlines stay: valid JSON has them only between tokens.
+pub fn escape_json(json: &str) -> Cow<'_, str> {
+    escape_with(json, &['\n'], |c, out| {
+        for unit in c.encode_utf16(&mut [0; 2]) {
+            // Writing to a string cannot fail.
+            let _ = write!(out, "\\u{unit:04x}");
+        }
+    })
+}
 
 /// The bytes of a file that a configuration names, or of the configuration itself. One of more than a MiB is none, and would
 /// take the memory of the program that loads this library.
@@ -47,7 +105,21 @@ fn utf16(bytes: &[u8]) -> Option<Vec<u16>> {
 
 #[cfg(test)]
 mod tests {
-    use super::{read_small, text};
+    use super::*;
+
+    #[test]
+    fn each_format_escapes_the_same_characters() {
+        let hostile = "ü\n\u{1b}\u{9b}\u{202e}\u{e0041}";
+        assert_eq!(printable(hostile), r"ü\n\u{1b}\u{9b}\u{202e}\u{e0041}");
+        assert_eq!(printable_lines(hostile), "ü\n\\u{1b}\\u{9b}\\u{202e}\\u{e0041}");
+        assert_eq!(escape_json("\"ü\u{9b}\u{202e}\u{e0041}\"\n"), "\"ü\\u009b\\u202e\\udb40\\udc41\"\n");
+    }
+
+    #[test]
+    fn a_log_message_is_truncated_at_a_character_boundary() {
+        let message = log_message(&format!("x{}", "ü".repeat(MAX_LOG_MESSAGE_BYTES)));
+        assert_eq!(message, format!("x{}…", "ü".repeat(MAX_LOG_MESSAGE_BYTES / 2 - 1)));
+    }
 
     #[test]
     fn a_file_without_end_takes_no_memory() {

@@ -6,10 +6,10 @@
 use super::sink::Sink;
 use crate::complaint::complain;
 use crate::config::Config;
-use crate::error::printable;
 use std::path::Path;
 use std::sync::OnceLock;
 use std::time::{SystemTime, UNIX_EPOCH};
+use strongroom_client::text::log_message;
 
 struct Logger {
     sink: Option<Sink>,
@@ -38,7 +38,7 @@ fn open_sink(config: &Config) -> Option<Sink> {
 
 fn line(level: log::Level, text: &str) -> String {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    format!("{}.{:03} {level} {}\n", since.as_secs(), since.subsec_millis(), printable(text))
+    format!("{}.{:03} {level} {}\n", since.as_secs(), since.subsec_millis(), log_message(text))
 }
 
 /// The configured log file, for a service, which writes to standard error by itself.

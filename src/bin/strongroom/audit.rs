@@ -17,6 +17,7 @@ use strongroom::audit::chain::{Findings, check_export};
 use strongroom::audit::{Entry, Event, Person, time};
 use strongroom::error::Error;
 use strongroom::token::{Access, Filter, Named, Token};
+use strongroom_client::text::escape_json;
 
 /// How often `follow` looks for new entries.
 const LOOK: Duration = Duration::from_millis(250);
@@ -354,7 +355,8 @@ fn print_line(text: &str) -> bool {
 
 fn shown(entry: &Entry, line: &[u8], json: bool) -> String {
     if json {
-        return String::from_utf8_lossy(line).into_owned();
+        // Entries of earlier releases are stored unescaped.
+        return escape_json(&String::from_utf8_lossy(line)).into_owned();
     }
     let who =
         |person: &Option<Person>| person.as_ref().map_or("-".to_owned(), |person| visible(&person.name));

@@ -2,21 +2,26 @@
 //! `{"error_code":0,"data":…}`, or `{"error_code":1,"data":"a sentence"}`. The exit code is 0 for success, 1 for a
 //! failure, and 2 for a wrong command line.
 
+#[cfg(unix)]
+pub mod service_log;
+
 pub use crate::system::quoted;
+#[cfg(unix)]
+pub use service_log::{log_at_once, log_at_once_with, say};
 
 use crate::meant;
-use crate::system::goes_to_journal;
 use serde::Serialize;
 use serde_json::{Value, json};
 use std::fmt::Display;
 use std::io::{ErrorKind, Write};
 use std::path::Path;
 use std::process::ExitCode;
-use std::sync::{Mutex, OnceLock};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::sync::Mutex;
+use std::time::{Duration, UNIX_EPOCH};
 use strongroom::audit::writable;
 use strongroom::error::{Error, printable};
 use strongroom::lock::locked;
+use strongroom_client::text::{escape_json, needs_escape, printable_lines};
 use unicode_width::UnicodeWidthStr;
 
 pub type Outcome = Result<Answer, Failure>;
@@ -89,7 +94,7 @@ impl Answer {
         self
     }
 
-    /// A text, shown unchanged.
+    /// A text, shown without additions.
     pub fn text(text: impl Into<String>) -> Answer {
         let text = text.into();
         Answer { data: Value::from(text.as_str()), shape: Shape::Text(text) }
@@ -117,7 +122,7 @@ impl Answer {
             Shape::Bytes(bytes) => return bytes.clone(),
             Shape::Silence => return Vec::new(),
         };
-        format!("{text}\n").into_bytes()
+        format!("{}\n", printable_lines(&text)).into_bytes()
     }
 }
 
@@ -324,12 +329,14 @@ impl From<Error> for Failure {
 
 /// Shows the outcome of a command, and returns the exit code.
 pub fn show(outcome: &Outcome, json: bool) -> ExitCode {
+    #[cfg(unix)]
+    service_log::report_suppressed();
     let reasons = reasons();
     match outcome {
         Ok(answer) => {
             let silent = matches!(answer.shape, Shape::Silence);
             match json && !silent {
-                true => print(format!("{{\"error_code\":0,\"data\":{}}}\n", answer.data).as_bytes()),
+                true => show_line(format_args!("{{\"error_code\":0,\"data\":{}}}", answer.data)),
                 false => print(&answer.for_people()),
             }
             for reason in reasons {
@@ -345,7 +352,7 @@ pub fn show(outcome: &Outcome, json: bool) -> ExitCode {
         }
         Err(failure) => {
             match json {
-                true => print(format!("{}\n", failure.for_programs(&reasons)).as_bytes()),
+                true => show_line(failure.for_programs(&reasons)),
                 false => {
                     failure.shown.iter().for_each(|answer| print(&answer.for_people()));
                     if !failure.is_said {
@@ -364,7 +371,10 @@ pub fn show_usage(mut error: clap::Error, line: &[String], json: bool) -> ExitCo
     if json && error.use_stderr() {
         let text = error.to_string();
         let sentence = text.lines().next().unwrap_or_default().trim_start_matches("error: ");
-        print(format!("{}\n", json!({ "error_code": 1, "data": sentence })).as_bytes());
+        show_line(json!({ "error_code": 1, "data": sentence }));
+    } else if error.use_stderr() && line.iter().any(|word| word.contains(needs_escape)) {
+        // clap would repeat the argument as it is.
+        tell(&error);
     } else {
         // A reader that left early (`| head`) is no failure.
         let _ = error.print();
@@ -372,9 +382,9 @@ pub fn show_usage(mut error: clap::Error, line: &[String], json: bool) -> ExitCo
     ExitCode::from(error.exit_code() as u8)
 }
 
-/// Prints data as a line of JSON.
-pub fn show_line(data: &Value) {
-    print(format!("{data}\n").as_bytes());
+/// Prints JSON as a line.
+pub fn show_line(json: impl Display) {
+    print(escape_json(&format!("{json}\n")).as_bytes());
 }
 
 /// Why standard output did not take everything.
@@ -401,37 +411,11 @@ pub fn print_part(bytes: &[u8]) -> Result<(), Failure> {
 
 /// Writes to standard error, for people. If nobody can read it, the command goes on.
 pub fn tell(text: impl Display) {
-    let _ = write!(std::io::stderr(), "{text}");
+    let _ = std::io::stderr().write_all(printable_lines(&text.to_string()).as_bytes());
 }
 
 /// What the library logged while a command ran: the reasons of its failure.
 static REASONS: Mutex<Vec<String>> = Mutex::new(Vec::new());
-
-type LogFormatter = Box<dyn Fn(&log::Record<'_>) -> String + Send + Sync>;
-
-/// Set for a service: it prints log lines when they are written, and not only warnings.
-static AT_ONCE: OnceLock<LogFormatter> = OnceLock::new();
-
-pub fn log_at_once() {
-    log_at_once_with(|record| record.args().to_string());
-}
-
-/// `format` gives the text of each line.
-pub fn log_at_once_with(format: impl Fn(&log::Record<'_>) -> String + Send + Sync + 'static) {
-    let _ = AT_ONCE.set(Box::new(format));
-    log::set_max_level(log::LevelFilter::Info);
-}
-
-/// Prints a service's line on standard error. It begins with the time, unless the service manager adds one.
-pub fn say(line: &str) {
-    match goes_to_journal() {
-        true => tell(format_args!("{line}\n")),
-        false => {
-            let now = humantime::format_rfc3339_seconds(writable(SystemTime::now()));
-            tell(format_args!("{now} {line}\n"));
-        }
-    }
-}
 
 /// A remark for people on standard error, beside an answer that is complete without it.
 pub fn notice(text: String) {
@@ -454,8 +438,8 @@ impl log::Log for Reasons {
     fn log(&self, record: &log::Record<'_>) {
         // The library rustyline logs, too.
         if record.target().starts_with("strongroom") {
-            if let Some(format) = AT_ONCE.get() {
-                say(&format!("strongroom: {}", format(record)));
+            #[cfg(unix)]
+            if service_log::write(record) {
                 return;
             }
             locked(&REASONS).push(record.args().to_string());

@@ -5,10 +5,11 @@ pub mod metrics;
 pub mod newcomers;
 
 use crate::context::Context;
-use crate::output::Failure;
+use crate::output::{Failure, notice};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use strongroom::config::{Config, SlotConfig};
+use strongroom_client::text::{needs_escape, printable};
 
 /// The words of a command line for a unit file or a crontab.
 pub fn command_line(context: &mut Context, command: &[&str]) -> Vec<String> {
@@ -55,11 +56,26 @@ pub fn exec_start(words: &[String]) -> String {
     words.iter().enumerate().map(word).collect::<Vec<_>>().join(" ")
 }
 
-/// The folders of all tokens as a list for a unit, with `mark` before each.
+/// Refuses a path that a unit file or a crontab cannot hold. A line break would end the setting, and begin another one.
+pub fn check_path(path: &str) -> Result<(), Failure> {
+    if !path.contains(needs_escape) {
+        return Ok(());
+    }
+    let what = format!(
+        "The path \"{}\" has a line break or another control character, which a unit file cannot hold.",
+        printable(path)
+    );
+    Err(Failure::new(what).next("rename the file or folder, or reach it by a symbolic link."))
+}
+
+/// The folders of all tokens as a list for a unit, with `mark` before each. Every service unit has this list, so this also
+/// checks the paths of its [`command_line`].
 pub fn folders(context: &mut Context, mark: &str) -> Result<String, Failure> {
+    command_line(context, &[]).iter().try_for_each(|word| check_path(word))?;
     let folder = |slot: &SlotConfig| Some(std::path::absolute(&slot.path).ok()?.parent()?.to_owned());
     let mut folders: Vec<PathBuf> = context.config()?.slots.iter().filter_map(folder).collect();
     folders.dedup();
+    folders.iter().try_for_each(|folder| check_path(&folder.to_string_lossy()))?;
     let folders = folders.iter().map(|folder| quoted(&format!("{mark}{}", folder.display())));
     Ok(folders.collect::<Vec<_>>().join(" "))
 }
@@ -113,6 +129,22 @@ pub fn user(file: &Path) -> String {
         Ok(0) | Err(_) => String::new(),
         Ok(owner) => format!("User={owner}\n"),
     }
+}
+
+/// As [`user`], for a service that others connect to: warns if it would run as root.
+pub fn user_of_server(file: &Path) -> String {
+    let line = user(file);
+    if line.is_empty() {
+        let (cause, remedy) = match file.exists() {
+            true => ("The token belongs to root", "Give the token's folder to an account of its own"),
+            false => ("There is no token yet", "Make the token as an account of its own"),
+        };
+        notice(format!(
+            "{cause}, so the unit has no User=: this service would run as root, and others reach it. {remedy}, and print \
+             the unit again."
+        ));
+    }
+    line
 }
 
 #[cfg(test)]

@@ -1,11 +1,14 @@
 //! A line for each request on standard output: who asked for what, and how it ended. Never what was encrypted.
+//! Anybody can send requests without a valid signature, so their lines are rate-limited.
 
 use super::api::{Caller, Operation, Refusal};
+use crate::output::service_log;
 use parking_lot::Mutex;
 use serde::Serialize;
 use std::io::Write;
 use std::time::{Duration, SystemTime};
 use strongroom::audit::time;
+use strongroom_client::text::escape_json;
 
 /// Lines are written together this often. One at a time would cost more than an encryption.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -60,6 +63,12 @@ pub struct Journal(Mutex<Waiting>);
 
 impl Journal {
     pub fn add(&self, client: &str, entry: &Entry, took: Duration) {
+        if !entry.is_signed {
+            let reason = entry.refusal.map_or("no reason", |refusal| refusal.reason);
+            if !service_log::is_within_limit(&format!("requests refused with {} ({reason})", entry.status)) {
+                return;
+            }
+        }
         let caller = &entry.caller;
         let line = Line {
             time: time(SystemTime::now()),
@@ -88,7 +97,9 @@ impl Journal {
         let Waiting { lines, dropped } = std::mem::take(&mut *self.0.lock());
         if !lines.is_empty() {
             let mut out = std::io::stdout().lock();
-            let _ = out.write_all(&lines).and_then(|()| out.flush());
+            let _ = out
+                .write_all(escape_json(&String::from_utf8_lossy(&lines)).as_bytes())
+                .and_then(|()| out.flush());
         }
         if dropped > 0 {
             log::warn!("{dropped} lines about requests were dropped: standard output was too slow");

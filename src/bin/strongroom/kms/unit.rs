@@ -1,8 +1,8 @@
 //! The unit file for systemd: port 443 without root, and passwords as credentials.
 
 use crate::context::Context;
-use crate::output::{Failure, notice};
-use crate::service::{STAYS_DOWN, WALLS, begin, command_line, exec_start, homes, quoted, user};
+use crate::output::Failure;
+use crate::service::{STAYS_DOWN, WALLS, begin, command_line, exec_start, homes, quoted, user_of_server};
 use strongroom::config::{KmsConfig, SealConfig};
 
 /// The credential that has a user's password.
@@ -12,14 +12,7 @@ pub fn credential(user: &str) -> String {
 
 pub fn text(context: &mut Context, config: &KmsConfig) -> Result<String, Failure> {
     let slot = context.slot()?;
-    let owner = user(&slot.path);
-    if owner.is_empty() {
-        notice(
-            "The token belongs to root, so this service would run as root, and others reach it. Give the token's folder to \
-             an account of its own, and print the unit again."
-                .to_owned(),
-        );
-    }
+    let owner = user_of_server(&slot.path);
     let folder =
         slot.path.parent().map(|folder| quoted(&format!("-{}", folder.display()))).unwrap_or_default();
     let mut credentials = String::new();

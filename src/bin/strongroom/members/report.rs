@@ -4,6 +4,7 @@ use crate::output::{Answer, moment};
 use serde::Serialize;
 use serde_json::{Value, json};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use strongroom::error::printable;
 use strongroom::store::sync_lock::{Condition, Standing};
 use strongroom_sync::status::{Overview, Row};
 
@@ -140,24 +141,17 @@ impl Report {
 
     pub fn answer(self) -> Answer {
         let lines: Vec<Line> = self.rows.iter().map(line).collect();
-        let mut text = self.head.into_bytes();
-        text.extend_from_slice(&Answer::rows("members", lines).for_people());
-        for line in &self.below {
-            text.extend_from_slice(format!("{line}\n").as_bytes());
+        let mut text = self.head + &String::from_utf8_lossy(&Answer::rows("members", lines).for_people());
+        let errors = self.rows.iter().filter(|row| !row.last_error.is_empty());
+        let errors = errors.map(|row| format!("{}: {}", row.name, row.last_error));
+        let here = self.rows.iter().find(|row| row.here).map(|row| row.policy.as_str()).unwrap_or_default();
+        let policies = self.rows.iter().filter(|row| !row.same_policy);
+        let policies =
+            policies.map(|row| format!("{}: other rules ({}) than here ({here})", row.name, row.policy));
+        for line in self.below.into_iter().chain(errors).chain(policies) {
+            text += &format!("{}\n", printable(&line));
         }
-        for row in self.rows.iter().filter(|row| !row.last_error.is_empty()) {
-            let error = strongroom::error::printable(&row.last_error);
-            text.extend_from_slice(format!("{}: {error}\n", row.name).as_bytes());
-        }
-        for row in self.rows.iter().filter(|row| !row.same_policy) {
-            let here =
-                self.rows.iter().find(|row| row.here).map(|row| row.policy.as_str()).unwrap_or_default();
-            let there = strongroom::error::printable(&row.policy);
-            text.extend_from_slice(
-                format!("{}: other rules ({there}) than here ({here})\n", row.name).as_bytes(),
-            );
-        }
-        Answer::bytes(text, self.data)
+        Answer::done(text, self.data)
     }
 }
 

@@ -3,7 +3,9 @@
 use super::socket;
 use crate::context::Context;
 use crate::output::Failure;
-use crate::service::{WALLS, begin, command_line, exec_start, folders, homes, user};
+use crate::service::{
+    WALLS, begin, check_path, command_line, exec_start, folders, homes, user, user_of_server,
+};
 
 #[derive(Clone, Copy, clap::ValueEnum)]
 pub enum Unit {
@@ -20,6 +22,7 @@ impl Unit {
                 // The service's account may ask who is connected.
                 let owner = if owner.is_empty() { owner } else { format!("Socket{owner}") };
                 let service = &context.config()?.service;
+                check_path(&service.socket.to_string_lossy())?;
                 Ok(format!(
                     "[Unit]\nDescription=Strongroom: programs that use its keys connect here\n\n[Socket]\n\
                      ListenStream={}\n{owner}SocketMode={:04o}\n\n[Install]\n\
@@ -35,7 +38,7 @@ impl Unit {
 /// What the service may do: change its tokens' folders, and speak to programs on this host. Members of a cluster also
 /// speak to etcd. Monitors and clients come over the network, too.
 fn service(context: &mut Context) -> Result<String, Failure> {
-    let owner = user(&context.slot()?.path);
+    let owner = user_of_server(&context.slot()?.path);
     let is_member = context.config()?.slots.iter().any(|slot| slot.cluster.is_some());
     let is_monitored = context.config()?.service.metrics.is_some();
     let listens = context.config()?.service.listen.is_some();

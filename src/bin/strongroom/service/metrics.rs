@@ -15,6 +15,7 @@ use std::convert::Infallible;
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 use std::time::Duration;
+use strongroom_client::text::escape_with;
 use tokio::sync::Semaphore;
 
 /// The longest time for one connection, and the most connections at once.
@@ -124,5 +125,15 @@ fn text(source: &dyn Source) -> Result<String, String> {
     source.register(&mut registry)?;
     let mut text = String::new();
     encode(&mut text, &registry).map_err(|error| error.to_string())?;
-    Ok(text)
+    Ok(escape_labels(&text))
+}
+
+/// The encoder escapes only newlines, quotes and backslashes in label values, and OpenMetrics has no other escapes. So other
+/// unsafe characters are spelled out, with an escaped backslash: ESC becomes `\\u{1b}`.
+fn escape_labels(metrics: &str) -> String {
+    let spell_out = |c: char, out: &mut String| {
+        out.push('\\');
+        out.extend(c.escape_unicode());
+    };
+    escape_with(metrics, &['\n'], spell_out).into_owned()
 }
