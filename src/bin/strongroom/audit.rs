@@ -2,7 +2,7 @@
 //! token's file can verify the log, and anyone at all can verify an export.
 
 use crate::context::{self, Context, unusable};
-use crate::output::{Answer, Failure, Outcome, notice, tell};
+use crate::output::{Answer, Failure, Outcome, check_written, notice, print, tell};
 use crate::{Run, pem};
 use clap::builder::PossibleValue;
 use serde::Serialize;
@@ -207,7 +207,7 @@ fn list(context: &mut Context, wanted: &Wanted, last: Option<usize>) -> Outcome 
         if filter.wants(&entry) {
             let text = shown(&entry, line, json);
             match last {
-                None => whole = writeln!(out, "{text}").is_ok(),
+                None => whole = check_written(writeln!(out, "{text}")),
                 Some(last) => {
                     kept.push_back(text);
                     if kept.len() > last {
@@ -218,7 +218,7 @@ fn list(context: &mut Context, wanted: &Wanted, last: Option<usize>) -> Outcome 
         }
         whole
     });
-    let _ = kept.iter().try_for_each(|text| writeln!(out, "{text}")).and_then(|()| out.flush());
+    check_written(kept.iter().try_for_each(|text| writeln!(out, "{text}")).and_then(|()| out.flush()));
     drop(out);
     read.map_err(unreadable)?;
     if let Some(named) = &filter.user {
@@ -243,7 +243,7 @@ fn follow(context: &mut Context, wanted: &Wanted) -> Outcome {
         next = token
             .audit_lines(officer.access(), next, |entry, line| {
                 if passed && filter.wants(&entry) {
-                    whole = print_line(&shown(&entry, line, json));
+                    whole = print(format!("{}\n", shown(&entry, line, json)).as_bytes());
                 }
                 whole
             })
@@ -346,11 +346,6 @@ fn shown_verified(verified: Verified) -> Outcome {
     let failure = Failure::new(format!("The audit log is not what was recorded: {sentence}."))
         .next("compare it with an earlier export or the system's log.");
     Err(verified.faults.iter().fold(failure, |failure, fault| failure.because(format!("FAULT  {fault}"))))
-}
-
-/// Prints a line; false if nobody reads the output any more.
-fn print_line(text: &str) -> bool {
-    writeln!(std::io::stdout(), "{text}").is_ok()
 }
 
 fn shown(entry: &Entry, line: &[u8], json: bool) -> String {

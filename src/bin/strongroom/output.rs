@@ -17,6 +17,7 @@ use std::io::{ErrorKind, Write};
 use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, UNIX_EPOCH};
 use strongroom::audit::writable;
 use strongroom::error::{Error, printable};
@@ -338,29 +339,22 @@ pub fn show(outcome: &Outcome, json: bool) -> ExitCode {
             match json && !silent {
                 true => show_line(format_args!("{{\"error_code\":0,\"data\":{}}}", answer.data)),
                 false => print(&answer.for_people()),
-            }
+            };
             for reason in reasons {
                 tell(format_args!("strongroom: {reason}\n"));
             }
-            match locked(&LOST).take() {
-                None => ExitCode::SUCCESS,
-                Some(error) => {
-                    tell(format_args!("strongroom: The answer is not complete: standard output: {error}.\n"));
-                    ExitCode::FAILURE
-                }
-            }
+            exit_code(0)
         }
         Err(failure) => {
-            match json {
-                true => show_line(failure.for_programs(&reasons)),
-                false => {
-                    failure.shown.iter().for_each(|answer| print(&answer.for_people()));
-                    if !failure.is_said {
-                        tell(failure.for_people(&reasons));
-                    }
-                }
+            let is_printed = match (json, &failure.shown) {
+                (true, _) => show_line(failure.for_programs(&reasons)),
+                (false, shown) => shown.as_ref().is_none_or(|answer| print(&answer.for_people())),
+            };
+            let is_on_stdout = json || failure.is_said;
+            if !is_on_stdout || (!is_printed && locked(&WRITE_ERROR).is_some()) {
+                tell(failure.for_people(&reasons));
             }
-            ExitCode::from(failure.code)
+            exit_code(failure.code)
         }
     }
 }
@@ -368,38 +362,55 @@ pub fn show(outcome: &Outcome, json: bool) -> ExitCode {
 /// Shows clap's help, or its error about a command line. `line` is without the command's own name.
 pub fn show_usage(mut error: clap::Error, line: &[String], json: bool) -> ExitCode {
     meant::explain(&mut error, line);
-    if json && error.use_stderr() {
+    if !error.use_stderr() {
+        check_written(error.print().and_then(|()| std::io::stdout().flush()));
+    } else if json {
         let text = error.to_string();
         let sentence = text.lines().next().unwrap_or_default().trim_start_matches("error: ");
         show_line(json!({ "error_code": 1, "data": sentence }));
-    } else if error.use_stderr() && line.iter().any(|word| word.contains(needs_escape)) {
+    } else if line.iter().any(|word| word.contains(needs_escape)) {
         // clap would repeat the argument as it is.
         tell(&error);
     } else {
-        // A reader that left early (`| head`) is no failure.
+        // There is nowhere to report that standard error failed.
         let _ = error.print();
     }
-    ExitCode::from(error.exit_code() as u8)
+    exit_code(error.exit_code() as u8)
 }
 
-/// Prints JSON as a line.
-pub fn show_line(json: impl Display) {
-    print(escape_json(&format!("{json}\n")).as_bytes());
+/// Prints JSON as a line. Returns what [`check_written`] does.
+pub fn show_line(json: impl Display) -> bool {
+    print(escape_json(&format!("{json}\n")).as_bytes())
 }
 
-/// Why standard output did not take everything.
-static LOST: Mutex<Option<std::io::Error>> = Mutex::new(None);
-
-/// Writes to standard output. What it does not take makes the command fail in the end ([`show`]). A reader that left early
-/// (`| head`) is no failure.
-fn print(bytes: &[u8]) {
+/// Writes to standard output. Returns what [`check_written`] does.
+pub fn print(bytes: &[u8]) -> bool {
     let mut out = std::io::stdout().lock();
-    let written = out.write_all(bytes).and_then(|()| out.flush());
-    if let Err(error) = written
-        && error.kind() != ErrorKind::BrokenPipe
-    {
-        locked(&LOST).get_or_insert(error);
+    check_written(out.write_all(bytes).and_then(|()| out.flush()))
+}
+
+/// The first error of standard output that was not reported yet.
+static WRITE_ERROR: Mutex<Option<std::io::Error>> = Mutex::new(None);
+/// Set for good after such an error, so that the interactive mode also ends with a failure.
+static OUTPUT_INCOMPLETE: AtomicBool = AtomicBool::new(false);
+
+/// Takes the result of a write to standard output, and returns whether it succeeded. An error makes the command fail at its
+/// end ([`show`]), except for a reader that left early (`| head`).
+pub fn check_written(written: std::io::Result<()>) -> bool {
+    let Err(error) = written else { return true };
+    if error.kind() != ErrorKind::BrokenPipe {
+        locked(&WRITE_ERROR).get_or_insert(error);
+        OUTPUT_INCOMPLETE.store(true, Ordering::Relaxed);
     }
+    false
+}
+
+/// Reports an error of standard output. After one, the exit code is never 0.
+fn exit_code(code: u8) -> ExitCode {
+    if let Some(error) = locked(&WRITE_ERROR).take() {
+        tell(format_args!("strongroom: The answer is not complete: standard output: {error}.\n"));
+    }
+    ExitCode::from(code.max(OUTPUT_INCOMPLETE.load(Ordering::Relaxed).into()))
 }
 
 /// Writes a part of a long result to standard output.

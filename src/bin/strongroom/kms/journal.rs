@@ -2,10 +2,9 @@
 //! Anybody can send requests without a valid signature, so their lines are rate-limited.
 
 use super::api::{Caller, Operation, Refusal};
-use crate::output::service_log;
+use crate::output::{self, service_log};
 use parking_lot::Mutex;
 use serde::Serialize;
-use std::io::Write;
 use std::time::{Duration, SystemTime};
 use strongroom::audit::time;
 use strongroom_client::text::escape_json;
@@ -95,11 +94,12 @@ impl Journal {
     /// Writes what waits.
     pub fn write(&self) {
         let Waiting { lines, dropped } = std::mem::take(&mut *self.0.lock());
-        if !lines.is_empty() {
-            let mut out = std::io::stdout().lock();
-            let _ = out
-                .write_all(escape_json(&String::from_utf8_lossy(&lines)).as_bytes())
-                .and_then(|()| out.flush());
+        let lines = String::from_utf8_lossy(&lines);
+        if !lines.is_empty() && !output::print(escape_json(&lines).as_bytes()) {
+            log::warn!(
+                "{} lines about requests were lost: standard output cannot be written",
+                lines.lines().count()
+            );
         }
         if dropped > 0 {
             log::warn!("{dropped} lines about requests were dropped: standard output was too slow");

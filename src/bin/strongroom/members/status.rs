@@ -7,7 +7,7 @@ use crate::Run;
 use crate::context::Context;
 use crate::output::{self, Answer, Failure, Outcome};
 use serde_json::Value;
-use std::io::{IsTerminal, Write};
+use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 use strongroom::error::Error;
 use strongroom::store::sync_lock::Standing;
@@ -43,14 +43,14 @@ impl Run for Status {
         let (mut last, pause) = (Value::Null, Duration::from_secs(seconds.into()));
         loop {
             let report = report(&observer.look().map_err(no_member)?);
-            if context.options.json {
+            let is_written = if context.options.json {
                 let now = report.without_time();
-                if now != last {
-                    output::show_line(&report.data);
-                    last = now;
-                }
+                std::mem::replace(&mut last, now) == last || output::show_line(&report.data)
             } else {
-                draw(&report.answer().for_people());
+                draw(&report.answer().for_people())
+            };
+            if !is_written {
+                return Ok(Answer::silence());
             }
             std::thread::sleep(pause);
         }
@@ -69,15 +69,11 @@ fn settled_overview(observer: &mut Observer<'_>) -> Result<Overview, Error> {
     }
 }
 
-/// Replaces the earlier text on a terminal.
-fn draw(text: &[u8]) {
-    let mut out = std::io::stdout().lock();
-    let before: &[u8] = if out.is_terminal() { b"\x1b[H\x1b[2J" } else { b"" };
-    let after: &[u8] = if out.is_terminal() { b"" } else { b"\n" };
-    // A reader that left early (`| head`) is no failure, and ends the program.
-    if out.write_all(&[before, text, after].concat()).and_then(|()| out.flush()).is_err() {
-        std::process::exit(0);
-    }
+/// Replaces the earlier text on a terminal. Returns whether standard output took it.
+fn draw(text: &[u8]) -> bool {
+    let parts: [&[u8]; 2] =
+        if std::io::stdout().is_terminal() { [b"\x1b[H\x1b[2J", text] } else { [text, b"\n"] };
+    output::print(&parts.concat())
 }
 
 fn check(context: &mut Context) -> Outcome {
