@@ -131,8 +131,9 @@ events! {
     Wrap = "wrap",
     /// C_DestroyObject (CN_TOMBSTONE_OBJECT).
     Destroy = "destroy",
-    /// A cryptographic operation with a key that asks for it (CKA_STRONGROOM_AUDIT_USE). For AWS KMS the entry has
-    /// `kms_request` and `kms_principal`, as CloudTrail has.
+    /// A cryptographic operation with a key that asks for it (CKA_STRONGROOM_AUDIT_USE). For a signature the entry has
+    /// `data_sha256`, and `digest` if the caller hashed the message. For AWS KMS it has `kms_request`
+    /// and `kms_principal`, as CloudTrail has.
     Use = "use",
     /// The token became the first member of a cluster.
     ClusterFounded = "cluster-founded",

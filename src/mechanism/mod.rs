@@ -35,6 +35,7 @@ mod montgomery;
 mod nonces;
 pub mod operation;
 pub mod params;
+pub mod prehashed;
 mod public;
 mod rsa;
 mod rsa_aes;

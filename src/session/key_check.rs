@@ -15,7 +15,7 @@ use super::state::{Session, State};
 use crate::error::{Error, Result};
 use crate::lock::MutexGuard;
 use crate::mechanism::{Key, Params};
-use crate::token::KeyUse;
+use crate::token::{KeyUse, UsableKey};
 use cryptoki_sys::*;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -44,19 +44,18 @@ pub(super) fn key_use<'a>(origin: &Origin, params: &'a Params) -> KeyUse<'a> {
     KeyUse::new(origin.mechanism, needs(origin.purpose).0, params)
 }
 
-/// Looks up the key of an operation with the slot's login, and sets the origin's generation to the token's at that
-/// moment. With `records`, the use of a key that asks for it (CKA_STRONGROOM_AUDIT_USE) is recorded.
-pub(super) fn look_up(
+/// Looks up the key of an operation with the slot's login, passes it to `then`, and sets the origin's generation to the
+/// token's at that moment.
+pub(super) fn look_up<T>(
     session: &Session,
     origin: &mut Origin,
     params: &Params,
-    records: bool,
-) -> Result<Arc<Key>> {
+    then: impl FnOnce(&UsableKey<'_>) -> Result<T>,
+) -> Result<T> {
     let login = session.slot.login.read();
     let token = &session.slot.token;
     origin.generation = token.generation();
-    let key = token.key_for_use(session.access(&login), origin.key, &key_use(origin, params))?;
-    if records { key.record().cloned() } else { Ok(Arc::clone(key.unrecorded())) }
+    then(&token.key_for_use(session.access(&login), origin.key, &key_use(origin, params))?)
 }
 
 /// Whether an error says that the token could not be asked, and nothing about the key.
@@ -89,14 +88,14 @@ enum Answer {
 
 /// Asks for the key. If the key wants that, its use is recorded, unless the last entry still covers it.
 fn ask(session: &Session, origin: &mut Origin, last_entry: Option<Instant>, covered: bool) -> Result<Answer> {
-    let key = match look_up(session, origin, &Params::None, false) {
+    let key = match look_up(session, origin, &Params::None, |key| Ok(Arc::clone(key.unrecorded()))) {
         // Without an entry, a key whose use is recorded is not used.
         Err(error) if is_silence(error) && (covered || last_entry.is_none()) => return Ok(Answer::Silence),
         found => found?,
     };
     let recorded = key.audits_use() && !covered;
     if recorded {
-        look_up(session, origin, &Params::None, true)?;
+        look_up(session, origin, &Params::None, |key| key.record().map(drop))?;
     }
     Ok(Answer::Yes { key, recorded })
 }
@@ -137,7 +136,8 @@ impl Library {
             return Ok(state);
         }
         let (mut origin, last_entry) = (operation.origin, operation.recorded);
-        let covered = !operation.uses_key() || is_within(ENTRY_COVERS, last_entry);
+        let covered =
+            operation.records_at_end || !operation.uses_key() || is_within(ENTRY_COVERS, last_entry);
         // The login is locked before a session (`lock.rs`).
         drop(state);
         let answer = ask(&session, &mut origin, last_entry, covered);

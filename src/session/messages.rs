@@ -5,6 +5,7 @@
 use super::Purpose;
 use super::key_check::key_use;
 use super::library::Library;
+use super::recorded_signature::{RecordedSignature, is_recorded_signature};
 use super::running::{Messages, Origin, Output, Progress, Work};
 use super::state::Session;
 use crate::crypto::{Direction, Secret};
@@ -32,6 +33,27 @@ impl Begin {
         let started = start(Arc::clone(key.unrecorded()), params)?;
         key.record()?;
         Ok(started)
+    }
+
+    /// Whether the message gets its audit entry when it ends, and not when it starts.
+    fn records_at_end(&self) -> bool {
+        is_recorded_signature(self.origin.purpose, &self.key)
+    }
+
+    /// Starts one signature or verification.
+    fn signature(&self) -> Result<Work> {
+        let (mechanism, params) = (self.origin.mechanism, self.params.clone());
+        if self.origin.purpose != Purpose::MessageSign {
+            return self.start(params, mechanism.verify.ok_or(Error::MechanismInvalid)?).map(Work::Verifier);
+        }
+        let sign = mechanism.sign.ok_or(Error::MechanismInvalid)?;
+        if !self.records_at_end() {
+            return self.start(params, sign).map(Work::Transform);
+        }
+        let login = self.session.slot.login.read().clone();
+        let key = self.session.key_again(&login, Arc::clone(&self.key), &key_use(&self.origin, &params))?;
+        let signer = sign(Arc::clone(key.unrecorded()), params)?;
+        Ok(Work::Transform(RecordedSignature::wrap(signer, mechanism, &self.session.slot.token, key.note())))
     }
 
     fn cipher(&self, message: &Message, aad: &[u8]) -> Result<Box<dyn Transform>> {
@@ -155,20 +177,21 @@ impl Library {
             message.make_nonce(|nonces| begin.key.count_nonces(nonces))?;
         }
         let cipher = begin.cipher(message, aad)?;
-        self.put_current(session, purpose, Work::Transform(cipher), message.tag.len())
+        self.put_current(session, &begin, Work::Transform(cipher), message.tag.len())
     }
 
-    /// Puts a message in place whose parts will come. Its use of the key was recorded just before. `tag`: the tag's
-    /// length for ciphers, 0 for signatures.
-    fn put_current(&self, session: u64, purpose: Purpose, work: Work, tag: usize) -> Result<()> {
+    /// Puts a message in place whose parts will come. Its use of the key was recorded just before, or will be at its end.
+    /// `tag`: the tag's length for ciphers, 0 for signatures.
+    fn put_current(&self, session: u64, begin: &Begin, work: Work, tag: usize) -> Result<()> {
         let mut state = self.state(session)?;
-        let operation = state.operations.running(purpose)?;
+        let operation = state.operations.running(begin.origin.purpose)?;
         let messages = operation.messages()?;
         if messages.current.is_some() {
             return Err(Error::OperationActive);
         }
         (messages.current, messages.progress) = (Some(work), Progress { bytes: 0, tag });
         operation.recorded = messages.key.audits_use().then(Instant::now);
+        operation.records_at_end = begin.records_at_end();
         Ok(())
     }
 
@@ -269,24 +292,10 @@ impl Library {
         Ok(())
     }
 
-    /// Starts one signature or verification, and records the use of the key.
-    fn begin_signature(&self, session: u64, purpose: Purpose) -> Result<Work> {
-        let begin = self.begin_message(session, purpose)?;
-        let mechanism = begin.origin.mechanism;
-        begin.start(begin.params.clone(), |key, params| {
-            Ok(match purpose {
-                Purpose::MessageSign => {
-                    Work::Transform(mechanism.sign.ok_or(Error::MechanismInvalid)?(key, params)?)
-                }
-                _ => Work::Verifier(mechanism.verify.ok_or(Error::MechanismInvalid)?(key, params)?),
-            })
-        })
-    }
-
     /// C_SignMessageBegin, C_VerifyMessageBegin.
     pub fn begin_signed(&self, session: u64, purpose: Purpose) -> Result<()> {
-        let work = self.begin_signature(session, purpose)?;
-        self.put_current(session, purpose, work, 0)
+        let begin = self.begin_message(session, purpose)?;
+        self.put_current(session, &begin, begin.signature()?, 0)
     }
 
     /// A key with CKA_ALWAYS_AUTHENTICATE asks for its password again for the next message.
@@ -301,7 +310,7 @@ impl Library {
     /// C_SignMessage.
     pub fn sign_message(&self, session: u64, data: &[u8], output: &mut Output<'_>) -> Result<()> {
         let purpose = Purpose::MessageSign;
-        let Work::Transform(mut transform) = self.begin_signature(session, purpose)? else {
+        let Work::Transform(mut transform) = self.begin_message(session, purpose)?.signature()? else {
             return Err(Error::GeneralError);
         };
         let done = self.with_messages(session, purpose, |_| {
@@ -332,7 +341,7 @@ impl Library {
     /// C_VerifyMessage.
     pub fn verify_message(&self, session: u64, data: &[u8], signature: &[u8]) -> Result<()> {
         let purpose = Purpose::MessageVerify;
-        let Work::Verifier(mut verifier) = self.begin_signature(session, purpose)? else {
+        let Work::Verifier(mut verifier) = self.begin_message(session, purpose)?.signature()? else {
             return Err(Error::GeneralError);
         };
         self.with_messages(session, purpose, |_| verifier.one_shot(data, signature))

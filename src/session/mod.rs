@@ -22,6 +22,7 @@ mod operation;
 mod parameter;
 mod plain;
 mod random;
+mod recorded_signature;
 mod running;
 mod saved;
 mod sessions;

@@ -5,7 +5,9 @@ use super::Purpose;
 use super::key_check::{key_use, look_up, needs};
 use super::library::Library;
 use super::parameter;
+use super::recorded_signature::{RecordedSignature, is_recorded_signature};
 use super::running::{KeyCheck, Messages, NO_KEY, Operation, Origin, Output, Recent, Work, flag};
+use crate::audit::Note;
 use crate::crypto::guarded::heap;
 use crate::crypto::{Direction, Secret, random};
 use crate::error::{Error, Result};
@@ -56,6 +58,15 @@ impl Operation {
         operation.private = private;
         (operation.parameter, operation.key_check) = (parameter, key_check);
         Ok(operation)
+    }
+
+    /// Turns a new signature into a [`RecordedSignature`].
+    #[cold]
+    pub fn record_at_end(mut self, token: &'static Token, note: Note) -> Result<Operation> {
+        let Work::Transform(signer) = self.work else { return Err(Error::GeneralError) };
+        self.work = Work::Transform(RecordedSignature::wrap(signer, self.origin.mechanism, token, note));
+        self.records_at_end = true;
+        Ok(self)
     }
 
     /// A new digest.
@@ -156,7 +167,7 @@ impl Library {
         let has_made_iv = params.has_made_iv();
         let count = |key: &Key| if has_made_iv { key.count_nonce() } else { Ok(()) };
         let valid = |key: &Key, then| token.still_valid(key, then) && count(key).is_ok();
-        let mut recorded = None;
+        let (mut recorded, mut signature_note) = (None, None);
         let key = match state.operations.start_recent(&mut origin, params, valid) {
             Recent::Started => return Ok(()),
             Recent::Key(key) => {
@@ -170,10 +181,17 @@ impl Library {
                     // The login is locked before a session (`lock.rs`), so the session is unlocked while the key is
                     // looked up.
                     drop(state);
-                    let key = look_up(&session, &mut origin, params, records && recorded.is_none())?;
-                    if records && key.audits_use() {
-                        recorded = recorded.or_else(|| Some(Instant::now()));
-                    }
+                    let key = look_up(&session, &mut origin, params, |key| {
+                        if records && key.audits_use() {
+                            if is_recorded_signature(purpose, key) {
+                                signature_note = Some(Box::new(key.note()));
+                            } else if recorded.is_none() {
+                                key.record()?;
+                                recorded = Some(Instant::now());
+                            }
+                        }
+                        Ok(Arc::clone(key.unrecorded()))
+                    })?;
                     state = session.state()?;
                     // A logout in between has already ended this session's operations. One that began now with this
                     // key would survive it, so the key is looked up again.
@@ -192,6 +210,9 @@ impl Library {
         };
         let mut operation = Operation::keyed(origin, take(params), key)?;
         operation.recorded = recorded;
+        if let Some(note) = signature_note {
+            return state.operations.begin(operation.record_at_end(token, *note)?);
+        }
         state.operations.begin(operation)
     }
 

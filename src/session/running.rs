@@ -163,6 +163,8 @@ pub(super) struct Operation {
     pub key_check: KeyCheck,
     /// When the use of the key was recorded the last time, if it is.
     pub recorded: Option<Instant>,
+    /// The work is a `RecordedSignature`, which writes its own entry: its steps need none.
+    pub records_at_end: bool,
     /// When the token did not answer the question for the key.
     pub unanswered: Option<Instant>,
     phase: Phase,
@@ -188,6 +190,7 @@ impl Operation {
             origin,
             key_check: KeyCheck::Never,
             recorded: None,
+            records_at_end: false,
             unanswered: None,
             phase: Phase::Runs,
             in_parts: false,

@@ -17,8 +17,9 @@
 //! forks, until C_Finalize. It contains no key: the caller names the key again, and the session's login must still
 //! have access to it.
 //!
-//! For each operation, the state contains its purpose, whether parts were processed, the mechanism and the key's
-//! handle. The parameter and what the mechanism saved follow, each after its length.
+//! For each operation, the state contains its purpose, whether parts were processed, whether it records its signature,
+//! the mechanism and the key's handle.
+//! The parameter and what the mechanism saved follow, each after its length.
 
 use super::Purpose;
 use super::key_check::key_use;
@@ -49,6 +50,7 @@ const PURPOSES: [(u8, Purpose); 3] = [(1, Purpose::Digest), (2, Purpose::Sign), 
 struct Saved<'a> {
     purpose: Purpose,
     in_parts: bool,
+    records_at_end: bool,
     mechanism: u64,
     /// [`NO_KEY`] for a digest.
     key: Handle,
@@ -113,11 +115,13 @@ impl Library {
                     Error::KeyHandleInvalid => Error::KeyChanged,
                     other => other,
                 })?;
-                let key = Arc::clone(key.record()?);
-                let recorded = key.audits_use().then(Instant::now);
-                let mut operation = Operation::keyed(origin, params, key)?;
-                operation.recorded = recorded;
-                operation
+                let mut operation = Operation::keyed(origin, params, Arc::clone(key.unrecorded()))?;
+                if saved.records_at_end {
+                    operation.record_at_end(token, key.note())?
+                } else {
+                    operation.recorded = key.record()?.audits_use().then(Instant::now);
+                    operation
+                }
             };
             operation.resumable().ok_or(Error::SavedStateInvalid)?.load(saved.state)?;
             operation.in_parts = saved.in_parts;
@@ -171,7 +175,7 @@ fn write(operations: &mut Operations) -> Result<Zeroizing<Vec<u8>>> {
         let (number, _) = named.ok_or(Error::StateUnsaveable)?;
         let parameter = operation.parameter.clone().ok_or(Error::StateUnsaveable)?;
         let state = operation.resumable().ok_or(Error::StateUnsaveable)?.save()?;
-        body.extend_from_slice(&[*number, u8::from(operation.in_parts)]);
+        body.extend_from_slice(&[*number, u8::from(operation.in_parts), u8::from(operation.records_at_end)]);
         body.extend_from_slice(&mechanism.id.to_le_bytes());
         body.extend_from_slice(&key.to_le_bytes());
         for part in [&parameter[..], &state] {
@@ -197,7 +201,7 @@ fn parse(body: &[u8]) -> Option<Vec<Saved<'_>>> {
     }
     let mut rest = body;
     let mut operations = Vec::new();
-    while let [number_of_purpose, in_parts, after @ ..] = rest {
+    while let [number_of_purpose, in_parts, records_at_end, after @ ..] = rest {
         rest = after;
         let (_, purpose) = PURPOSES.iter().find(|(number, _)| number == number_of_purpose)?;
         let (mechanism, key) = (number(&mut rest)?, number(&mut rest)?);
@@ -205,6 +209,7 @@ fn parse(body: &[u8]) -> Option<Vec<Saved<'_>>> {
         operations.push(Saved {
             purpose: *purpose,
             in_parts: *in_parts == 1,
+            records_at_end: *records_at_end == 1,
             mechanism,
             key,
             parameter,

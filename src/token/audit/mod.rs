@@ -5,7 +5,7 @@
 //! Write through [`Token::write`], never to the store alone. It adds the repeated logins that this process has counted,
 //! and sends the entries to the system's logger after the commit.
 
-use crate::audit::{Entry, Event, Note, chain};
+use crate::audit::{self, Entry, Event, Note, chain};
 use crate::crypto::Secret;
 use crate::error::{Error, Result};
 use crate::mechanism::Key;
@@ -15,6 +15,7 @@ use crate::token::records::token::ReadOwnRecord;
 use crate::token::records::user::AUDIT_KEY;
 use crate::token::transaction::Durable;
 use crate::token::{Access, Login, Token};
+use cryptoki_sys::{CKA_PUBLIC_KEY_INFO, CKO_PRIVATE_KEY, CKO_PUBLIC_KEY};
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -60,6 +61,23 @@ impl Change<'_> {
     }
 }
 
+impl Note {
+    /// Adds the SHA-256 of the SubjectPublicKeyInfo of the public and private keys among these new objects. The two halves of
+    /// a pair share one hash. Those of several keys are separated by spaces.
+    pub(in crate::token) fn public_keys<'a>(self, objects: impl IntoIterator<Item = &'a Object>) -> Note {
+        let keys =
+            objects.into_iter().filter(|object| matches!(object.class(), CKO_PUBLIC_KEY | CKO_PRIVATE_KEY));
+        let mut hashes = Vec::new();
+        for info in keys.map(|key| key.bytes(CKA_PUBLIC_KEY_INFO)).filter(|info| !info.is_empty()) {
+            let hash = audit::hex(&audit::hash(info));
+            if !hashes.contains(&hash) {
+                hashes.push(hash);
+            }
+        }
+        if hashes.is_empty() { self } else { self.detail("public_key_sha256", hashes.join(" ")) }
+    }
+}
+
 /// The seed of the key that signs the log, from the fields of the token's own record.
 pub(in crate::token) fn seed_in(fields: &Object) -> Result<Secret> {
     let seed = Some(fields.bytes(AUDIT_KEY)).filter(|seed| !seed.is_empty()).map(Secret::from);
@@ -70,25 +88,16 @@ impl Token {
     /// Records something that changes nothing else. Nothing is recorded in a file that cannot be written: whoever can
     /// write-protect it can also copy it.
     pub fn record(&self, access: Access<'_>, note: Note) -> Result<()> {
+        self.record_note(note.by(access.login.map(|login| login.person())))
+    }
+
+    /// As [`Token::record`], for a note that names its actor already.
+    pub fn record_note(&self, note: Note) -> Result<()> {
         let store = self.store()?;
         if store.read_only() {
             return Ok(());
         }
-        self.write(&store, Durable::OnDisk, |change| change.audit(access.login, note))
-    }
-
-    /// Records the use of a key, if the key asks for it.
-    pub(in crate::token) fn record_use(
-        &self,
-        access: Access<'_>,
-        key: &Key,
-        (purpose, mechanism): (&str, &str),
-    ) -> Result<()> {
-        if !key.audits_use() {
-            return Ok(());
-        }
-        let note = Note::of(Event::Use).object(key.id());
-        self.record(access, note.detail("purpose", purpose).detail("mechanism", mechanism))
+        self.write(&store, Durable::OnDisk, |change| change.enter(note))
     }
 
     /// Records that a key left the token under another one. Session keys are recorded only if they ask for it.

@@ -1,6 +1,7 @@
 //! The one gate for the use of a key. [`Token::key_for_use`] gives a key that passed every check, and the other rooms
 //! cannot look up a key without them. To add a check: a line in [`Token::may_use`].
 
+use crate::audit::{Event, Note};
 use crate::error::{Error, Result};
 use crate::mechanism::approval::{Service, Unapproved};
 use crate::mechanism::{Key, Mechanism, Params};
@@ -75,12 +76,22 @@ pub struct UsableKey<'a> {
 impl UsableKey<'_> {
     /// Records the use if the key asks for it (CKA_STRONGROOM_AUDIT_USE), and gives the key.
     pub fn record(&self) -> Result<&Arc<Key>> {
-        self.token.record_use(self.access, &self.key, self.names)?;
+        if self.key.audits_use() {
+            self.token.record_note(self.note())?;
+        }
         Ok(&self.key)
     }
 
-    /// The key, for work whose result nobody gets before [`UsableKey::record`]. A length query, which is no use, does
-    /// the same work.
+    /// The note of this use with its actor, for a caller that completes it and records it by [`Token::record_note`].
+    #[cold]
+    pub fn note(&self) -> Note {
+        let (purpose, mechanism) = self.names;
+        let note = Note::of(Event::Use).by(self.access.login.map(|login| login.person()));
+        note.object(self.key.id()).detail("purpose", purpose).detail("mechanism", mechanism)
+    }
+
+    /// The key, for work whose result nobody gets before the use is recorded. A length query, which is no use, does the
+    /// same work.
     pub fn unrecorded(&self) -> &Arc<Key> {
         &self.key
     }

@@ -72,9 +72,13 @@ impl Token {
                 let login = access.login.ok_or(Error::UserNotLoggedIn)?;
                 let stored = named.iter().filter(|(_, object, _)| object.is_token());
                 let (records, ids) = (stored.clone().count(), stored.clone().map(|(id, ..)| *id));
+                let is_carried_out = Self::is_carried_out(change, ids)?;
+                // A repeated request generated other key material, which is discarded. The first entry has the right hash.
+                let new = stored.clone().filter(|_| !is_carried_out).map(|(_, object, _)| object);
+                let note = note().public_keys(new);
                 // Also for a request that is repeated: what it made before is on the disk then.
-                change.audit(access.login, stored.fold(note(), |note, (id, ..)| note.object(id)))?;
-                if Self::is_carried_out(change, ids)? {
+                change.audit(access.login, stored.fold(note, |note, (id, ..)| note.object(id)))?;
+                if is_carried_out {
                     return match records == named.len() {
                         true => Ok(()),
                         false => Err(Error::DeviceError.because("the session's part of a request was lost")),
