@@ -2,6 +2,7 @@
 
 use super::etcd::KeyValue;
 use super::membership::Membership;
+use super::versions::FEATURE_LEVEL;
 use super::wire;
 use serde::{Deserialize, Serialize};
 use std::time::SystemTime;
@@ -36,6 +37,10 @@ pub struct HostStatus {
     pub audit_head: String,
     /// The ids of all members that the host knows. Empty if its version does not publish them.
     pub members: Vec<String>,
+    /// The version of the process that synchronises the host, and its [`FEATURE_LEVEL`]. Empty and 0 for builds that do not
+    /// publish them.
+    pub version: String,
+    pub feature_level: u32,
 }
 
 impl HostStatus {
@@ -55,6 +60,8 @@ impl HostStatus {
             audit_entries: log.sequence,
             audit_head: hex(&log.hash),
             members: token.members()?.iter().map(|member| member.id.to_string()).collect(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            feature_level: FEATURE_LEVEL,
             ..HostStatus::default()
         })
     }

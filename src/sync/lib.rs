@@ -16,6 +16,7 @@
 //! | `join`, `epochs` | let new hosts in; exchange the cluster's keys, which shuts a removed host out |
 //! | `history`, `upkeep` | discards old values from etcd; warns before etcd is full |
 //! | `status`, `host_status`, `last_seen` | publish and read how each member does; judge it |
+//! | `versions` | which members are too old to enforce restrictions |
 //! | `recognition` | checks whether the other members know this host |
 //! | `report` | lines for the log, and numbers for monitoring |
 //! | `compare` | compares every record with etcd; reads everything again on request |
@@ -60,6 +61,7 @@ pub mod status;
 mod stop;
 mod this_host;
 mod upkeep;
+pub mod versions;
 mod wire;
 
 pub use engine::Fault;

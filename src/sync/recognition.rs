@@ -9,6 +9,7 @@ use super::etcd::KeyValue;
 use super::host_status::HostStatus;
 use super::stop::Stop;
 use super::this_host::ThisHost;
+use super::versions;
 use super::wire::Refusal;
 use strongroom::error::Result;
 use strongroom::token::Member;
@@ -37,6 +38,7 @@ pub fn strangers_to(host: &ThisHost<'_>, statuses: &[KeyValue]) -> Result<Vec<St
 /// Fails when a member does not know this host.
 pub async fn check(host: &ThisHost<'_>, engine: &mut Engine) -> std::result::Result<(), Stop> {
     let statuses = engine.all(&host.member.places.statuses()).await?;
+    versions::remember(&host.member, &statuses.kvs);
     let strangers = strangers_to(host, &statuses.kvs)?;
     if strangers.is_empty() { Ok(()) } else { Err(Stop::Stranger(strangers.join(", "))) }
 }

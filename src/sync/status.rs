@@ -6,7 +6,7 @@ use super::last_seen::{Heard, SILENT, standing};
 use super::membership::Membership;
 use super::stop::Stop;
 use super::this_host::ThisHost;
-use super::{etcd, recognition, report, wire};
+use super::{etcd, recognition, report, versions, wire};
 use std::time::{Duration, Instant, SystemTime};
 use strongroom::config::ClusterConfig;
 use strongroom::error::Result;
@@ -75,6 +75,7 @@ pub async fn publish(
         );
     }
     judge_others(host, &all, &now)?;
+    versions::remember(&host.member, &all.kvs);
     let key = host.member.places.status(host.member.signer.id);
     let old = |(at, status): &(Instant, HostStatus)| {
         // Each login adds an entry to the audit log. The log's new end alone is no reason to publish a status.

@@ -3,8 +3,8 @@
 
 use crate::context::{Context, Options};
 use crate::output::{self, Answer, Failure, Outcome};
-use crate::{Arguments, Command, Run};
-use clap::{CommandFactory, Parser};
+use crate::{Arguments, Run};
+use clap::CommandFactory;
 use rustyline::completion::{Completer, Pair};
 use rustyline::error::ReadlineError;
 use rustyline::highlight::Highlighter;
@@ -162,22 +162,22 @@ fn run_line(context: &mut Context, base: &Options, words: Option<Vec<String>>) -
         Some(_) => {}
     }
     let words: Vec<_> = words.into_iter().skip_while(|word| word == "strongroom").collect();
-    match Arguments::try_parse_from(["strongroom".to_owned()].iter().chain(&words)) {
-        Ok(Arguments { options, command }) => {
-            context.options = merged(base, options);
+    match Arguments::from_words(&mut Arguments::command(), ["strongroom".to_owned()].iter().chain(&words)) {
+        Ok(arguments) => {
+            context.options = merged(base, arguments.options.clone());
             output::name_token(context.options.config.as_deref(), context.options.slot);
-            output::show(&command_outcome(&command, context, base), context.options.json);
+            output::show(&command_outcome(&arguments, context, base), context.options.json);
         }
         Err(error) => drop(output::show_usage(error, &words, base.json)),
     }
     true
 }
 
-fn command_outcome(command: &Command, context: &mut Context, base: &Options) -> Outcome {
+fn command_outcome(arguments: &Arguments, context: &mut Context, base: &Options) -> Outcome {
     if context.options.config != base.config {
         return Err(Failure::usage("The configuration is chosen when the interactive mode starts."));
     }
-    command.run(context)
+    arguments.execute(context)
 }
 
 /// The options of a line, completed by those that `strongroom interactive` was started with.

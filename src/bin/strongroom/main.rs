@@ -85,6 +85,7 @@ mod wording;
 use clap::{CommandFactory, FromArgMatches, Parser};
 use context::{Context, Options};
 use output::Outcome;
+use std::ffi::OsString;
 use std::mem::ManuallyDrop;
 use std::process::ExitCode;
 
@@ -100,6 +101,32 @@ pub struct Arguments {
     options: Options,
     #[command(subcommand)]
     command: Command,
+    /// The command's full name without aliases, such as `key suspend`.
+    #[arg(skip)]
+    command_name: String,
+}
+
+impl Arguments {
+    /// Parses a command line that begins with the program's name.
+    fn from_words(
+        description: &mut clap::Command,
+        words: impl IntoIterator<Item = impl Into<OsString> + Clone>,
+    ) -> Result<Arguments, clap::Error> {
+        let parsed = description.try_get_matches_from_mut(words).and_then(|mut matches| {
+            let levels = std::iter::successors(matches.subcommand(), |(_, below)| below.subcommand());
+            let command_name = levels.map(|(name, _)| name).collect::<Vec<_>>().join(" ");
+            Ok(Arguments { command_name, ..Arguments::from_arg_matches_mut(&mut matches)? })
+        });
+        parsed.map_err(|error| error.format(description))
+    }
+
+    /// Runs the command, and adds the warnings that several commands share.
+    fn execute(&self, context: &mut Context) -> Outcome {
+        let answer = self.command.run(context)?;
+        #[cfg(unix)]
+        let answer = members::versions::warn_after(&self.command_name, context, answer);
+        Ok(answer)
+    }
 }
 
 /// What every command can do.
@@ -210,13 +237,11 @@ fn main() -> ExitCode {
     let json = std::env::args_os().any(|word| word == "--json");
     // Never freed: the heap wipes what it takes back, and that would take as long as a short command.
     let mut description = ManuallyDrop::new(Arguments::command());
-    let parsed = description.try_get_matches_from_mut(std::env::args_os());
-    let parsed = parsed.and_then(|mut matches| Arguments::from_arg_matches_mut(&mut matches));
-    match parsed.map_err(|error| error.format(&mut description)) {
+    match Arguments::from_words(&mut description, std::env::args_os()) {
         Ok(arguments) => {
             output::name_token(arguments.options.config.as_deref(), arguments.options.slot);
-            let mut context = Context::new(arguments.options);
-            let outcome = arguments.command.run(&mut context);
+            let mut context = Context::new(arguments.options.clone());
+            let outcome = arguments.execute(&mut context);
             context.close();
             output::show(&outcome, context.options.json)
         }

@@ -5,6 +5,7 @@ mod epochs;
 mod records;
 mod report;
 mod status;
+pub mod versions;
 
 use crate::Run;
 use crate::context::Context;

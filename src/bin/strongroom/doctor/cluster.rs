@@ -2,10 +2,24 @@
 //! The doctor itself opens no connection; `strongroom cluster status` does.
 
 use super::Finding;
+use crate::members::versions::REMEDY;
 use strongroom::store::sync_lock;
 use strongroom::token::Token;
+use strongroom_sync::versions;
 
-pub fn kept_in_step(check: String, token: &Token) -> Option<Finding> {
+/// This host's connection to its cluster, and the members that are too old.
+pub fn kept_in_step(check: String, token: &Token) -> Vec<Finding> {
+    let outdated = outdated_members(format!("{check} versions"), token);
+    connection(check, token).into_iter().chain(outdated).collect()
+}
+
+fn outdated_members(check: String, token: &Token) -> Option<Finding> {
+    let older = versions::outdated(token).ok()?.older;
+    let found = format!("too old to enforce all restrictions and locks: {}", older.join(", "));
+    (!older.is_empty()).then(|| Finding::look(check, found, REMEDY))
+}
+
+fn connection(check: String, token: &Token) -> Option<Finding> {
     token.member_id().ok().flatten()?;
     let status = "`strongroom cluster status` shows all members.";
     Some(match sync_lock::condition(token.path()) {

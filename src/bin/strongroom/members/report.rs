@@ -1,5 +1,6 @@
 //! The report of `cluster status`: a line for each member, for people and for programs, and what is wrong.
 
+use super::versions::REMEDY;
 use crate::output::{Answer, moment};
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -7,6 +8,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use strongroom::error::printable;
 use strongroom::store::sync_lock::{Condition, Standing};
 use strongroom_sync::status::{Overview, Row};
+use strongroom_sync::versions::FEATURE_LEVEL;
 
 /// How many seconds a difference that may pass by itself has to last before a monitor is warned.
 const BEHIND: u64 = 60;
@@ -39,6 +41,10 @@ struct Shown {
     audit_entries: u64,
     #[serde(rename = "peer")]
     id: String,
+    /// `None` if the member publishes none.
+    version: Option<String>,
+    /// What the member enforces: 0 for a build that publishes no level, `None` without a status.
+    feature_level: Option<u32>,
 }
 
 /// A member as people see it in the table.
@@ -54,6 +60,7 @@ struct Line {
     epoch: String,
     refused: u64,
     last_seen: String,
+    version: String,
 }
 
 /// The state of the cluster, for people and for programs.
@@ -93,9 +100,11 @@ pub fn report(overview: &Overview) -> Report {
         "newest_revision": overview.newest,
         "unreachable": overview.unreachable,
         "members": rows,
+        "outdated_members": outdated(&rows),
     });
     let suspects = [older_copy(overview), odd_one_out(overview)].into_iter().flatten();
-    let below = suspects.chain(etcd_warnings(overview)).collect();
+    let outdated = outdated_warning(&rows).map(|warning| format!("{warning}. {REMEDY}"));
+    let below = suspects.chain(etcd_warnings(overview)).chain(outdated).collect();
     Report { head: head(overview, kept_by), rows, data, problems, below }
 }
 
@@ -128,11 +137,13 @@ impl Report {
             true => format!("{in_step} of {} members in step{others}", self.rows.len()),
             false => self.problems.iter().map(|(_, what)| what.as_str()).collect::<Vec<_>>().join("; "),
         };
+        // It does not raise the level: a rolling update must not trigger alerts.
+        let outdated = outdated_warning(&self.rows).map(|warning| format!("; {warning}")).unwrap_or_default();
         let here = self.rows.iter().find(|row| row.here);
         let number = |of: fn(&Shown) -> u64| here.map(of).unwrap_or_default();
         let lag = here.and_then(|row| row.lag).map(|lag| format!(" lag={lag}")).unwrap_or_default();
         format!(
-            "{word} - {why} | members={} in_step={in_step}{lag} outbox={} refused={}c",
+            "{word} - {why}{outdated} | members={} in_step={in_step}{lag} outbox={} refused={}c",
             self.rows.len(),
             number(|row| row.pending),
             number(|row| row.refused),
@@ -170,6 +181,9 @@ fn shown(overview: &Overview, row: &Row, now: u64) -> Shown {
         (Some(agent), true) => agent.last_error.clone(),
         (None, true) => "nobody keeps this host in step: start `strongroom agent`".into(),
     };
+    // This host's agent may be older than this command, so its published status counts.
+    let build =
+        if row.this_host && overview.agent.is_none() { Some(&overview.here) } else { row.status.as_ref() };
     Shown {
         name: row.member.name.clone(),
         here: row.this_host,
@@ -190,7 +204,20 @@ fn shown(overview: &Overview, row: &Row, now: u64) -> Shown {
         policy: said.policy,
         audit_entries: said.audit_entries,
         id: row.member.id.to_string(),
+        version: build.map(|status| status.version.clone()).filter(|version| !version.is_empty()),
+        feature_level: build.map(|status| status.feature_level),
     }
+}
+
+/// The names of the members that enforce less than this build.
+fn outdated(rows: &[Shown]) -> Vec<&str> {
+    let older = rows.iter().filter(|row| row.feature_level.is_some_and(|level| level < FEATURE_LEVEL));
+    older.map(|row| row.name.as_str()).collect()
+}
+
+fn outdated_warning(rows: &[Shown]) -> Option<String> {
+    let names = outdated(rows);
+    (!names.is_empty()).then(|| format!("too old to enforce all restrictions: {}", names.join(", ")))
 }
 
 /// A member that reports no settings does not count as different.
@@ -335,6 +362,11 @@ fn line(row: &Shown) -> Line {
             (true, _) => "here".into(),
             (false, Some(ago)) => format!("{} ago", lasting(ago)),
             (false, None) => "never".into(),
+        },
+        version: match (&row.version, row.feature_level) {
+            (Some(version), Some(level)) => format!("{version} (level {level})"),
+            (None, Some(level)) => format!("older (level {level})"),
+            (_, None) => "not known".into(),
         },
     }
 }
