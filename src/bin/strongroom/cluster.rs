@@ -45,13 +45,13 @@ pub enum PolicyName {
     Destroys,
 }
 
-fn threshold() -> clap::builder::RangedI64ValueParser<u32> {
+pub fn threshold() -> clap::builder::RangedI64ValueParser<u32> {
     let (least, most) = ResetPolicy::THRESHOLDS.into_inner();
     clap::value_parser!(u32).range(i64::from(least)..=i64::from(most))
 }
 
 /// The reset policy that the options name; `None` if they name none.
-fn policy(name: Option<PolicyName>, threshold: Option<u32>) -> Result<Option<ResetPolicy>, Failure> {
+pub fn policy(name: Option<PolicyName>, threshold: Option<u32>) -> Result<Option<ResetPolicy>, Failure> {
     match (name, threshold) {
         (Some(PolicyName::Quorum), number) => {
             let threshold = number.unwrap_or(*ResetPolicy::THRESHOLDS.start());
@@ -112,7 +112,18 @@ fn activate(context: &mut Context, label: &str, policy: Option<ResetPolicy>) -> 
     context.must_be_absent()?;
     let password = context.options.identity.first_password(&slot.default_officer)?;
     let policy = policy.unwrap_or(slot.reset_policy);
-    let token = activated(context, label, policy, &password)?;
+    activate_without_user(context, label, policy, &password)
+}
+
+/// Makes the token with its first officer, and says which users to create next.
+pub fn activate_without_user(
+    context: &mut Context,
+    label: &str,
+    policy: ResetPolicy,
+    password: &Secret,
+) -> Outcome {
+    let slot = context.slot()?;
+    let token = activated(context, label, policy, password)?;
     let officer = slot.default_officer;
     let first = match policy {
         ResetPolicy::Quorum { threshold } => format!(

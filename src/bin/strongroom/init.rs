@@ -1,10 +1,13 @@
 //! `strongroom init`: makes a token with an officer and a user in one step, and says what to do first.
 
 use crate::Run;
-use crate::cluster::{activated, label};
+use crate::ask;
+use crate::cluster::{PolicyName, activate_without_user, activated, label, policy, threshold};
 use crate::context::Context;
-use crate::output::{Answer, Failure, Outcome};
-use crate::wording::bad_length;
+use crate::identity::{Identity, variable};
+use crate::output::{Answer, Failure, Outcome, tell};
+use crate::wording::{self, bad_length};
+use clap::ValueEnum;
 use cryptoki_sys::CKU_SO;
 use serde_json::json;
 use strongroom::config::ResetPolicy;
@@ -16,14 +19,28 @@ use strongroom::token::{Access, MAX_PIN_LENGTH, Role};
 /// STRONGROOM_PASSWORD or --password-file; what is not there is asked for.
 #[derive(clap::Args)]
 #[command(
-    after_help = "One choice cannot be undone: `reset_policy` in the slot's configuration says whether an officer can \
-                        give a user a new password and keep the user's keys (the default), so set it first."
+    after_help = "One choice cannot be undone: the reset policy says whether an officer can give a user a new password and \
+                  keep the user's keys (the default). If you type the passwords at a terminal, you are asked for it."
 )]
 pub struct Init {
     /// The token's label, which programs show; at most 32 bytes.
     #[arg(long, default_value = "strongroom", value_parser = label)]
     label: String,
+    /// What an officer's new password for a user does to the user's keys; for good. With `quorum`, only the first officer
+    /// is created [default: the configuration's, which is keeps unless it says otherwise].
+    #[arg(long, value_enum, value_name = "POLICY")]
+    reset_policy: Option<PolicyName>,
+    /// With `quorum`: how many officers reset a password together [default: 2].
+    #[arg(long, value_name = "NUMBER", requires = "reset_policy", value_parser = threshold())]
+    reset_threshold: Option<u32>,
 }
+
+const POLICIES: &str = "\
+Who may give a user a new password, and what happens to the user's keys? This cannot be changed later.
+  keeps     Any one officer. The keys stay, so that officer can then use them.
+  quorum    Two officers together. The keys stay. You create more officers before the first user.
+  destroys  Any one officer. The user's private keys are destroyed.
+";
 
 /// What a new user does first.
 const NEXT: &str = "\
@@ -34,7 +51,8 @@ strongroom crypto verify signing --data \"a contract\" --signature-path contract
 impl Run for Init {
     fn run(&self, context: &mut Context) -> Outcome {
         let slot = context.slot()?;
-        if let ResetPolicy::Quorum { threshold } = slot.reset_policy {
+        let given_policy = policy(self.reset_policy, self.reset_threshold)?;
+        if let (None, ResetPolicy::Quorum { threshold }) = (given_policy, slot.reset_policy) {
             return Err(Failure::new(format!(
                 "A token with reset policy quorum needs {threshold} officers first."
             ))
@@ -49,8 +67,24 @@ impl Run for Init {
             false => Err(bad_length(slot.min_pin_length)),
         };
         let officer_password = identity.officers_first_password(officer).and_then(fits)?;
+        if let Some(quorum @ ResetPolicy::Quorum { .. }) = given_policy {
+            return activate_without_user(context, &self.label, quorum, &officer_password);
+        }
         let password = identity.new_password(None, user, false).and_then(fits)?;
-        activated(context, &self.label, slot.reset_policy, &officer_password)?;
+        // The question comes after the passwords, so that input which was prepared for their prompts cannot answer it.
+        let asks = slot.reset_policy == ResetPolicy::Keeps && !context.options.json && is_typing(&identity);
+        let reset_policy = match given_policy {
+            Some(given) => given,
+            None if asks => ask_reset_policy()?,
+            None => slot.reset_policy,
+        };
+        if matches!(reset_policy, ResetPolicy::Quorum { .. }) {
+            let answer = activate_without_user(context, &self.label, reset_policy, &officer_password)?;
+            return Ok(
+                answer.and(format!("The user {user} was not created: a quorum needs its officers first."))
+            );
+        }
+        activated(context, &self.label, reset_policy, &officer_password)?;
         let session = context.session()?.handle()?;
         let (library, token) = (context.library()?, context.ready_token()?);
         library.login(session, CKU_SO, Some(officer), &officer_password)?;
@@ -67,8 +101,28 @@ impl Run for Init {
         );
         let next: Vec<_> = NEXT.lines().collect();
         let data = json!({
-            "label": self.label, "officer": officer, "user": user, "serial": token.info()?.serial, "next": next
+            "label": self.label, "officer": officer, "user": user, "serial": token.info()?.serial, "next": next,
+            "reset_policy": wording::reset_policy(reset_policy)
         });
         Ok(Answer::done(sentence, data))
+    }
+}
+
+/// Whether a person types at least one of the two passwords. A script that gives both is asked nothing, even at a terminal.
+fn is_typing(identity: &Identity) -> bool {
+    let has_user_password =
+        identity.gives_password(Some(Role::User), false) || variable("STRONGROOM_NEW_PASSWORD").is_some();
+    ask::is_somebody_there() && !(has_user_password && identity.gives_password(Some(Role::Officer), true))
+}
+
+/// An empty answer, or the end of the input, chooses the default.
+fn ask_reset_policy() -> Result<ResetPolicy, Failure> {
+    tell(POLICIES);
+    loop {
+        let answer = ask::answer("Reset policy (keeps, quorum or destroys) [keeps]: ");
+        let name = PolicyName::from_str(&answer, true).ok();
+        if name.is_some() || answer.is_empty() {
+            return Ok(policy(name, None)?.unwrap_or(ResetPolicy::Keeps));
+        }
     }
 }
