@@ -1,6 +1,14 @@
 //! The audit log as an organisation uses it: calls through the `.so`, the `strongroom` command, and an outsider who has
 //! only an export, the public key and openssl.
 
+#[path = "audit/hashes.rs"]
+mod hashes;
+#[path = "audit/output.rs"]
+mod output;
+#[path = "audit/reset_policy.rs"]
+mod reset_policy;
+mod vault;
+
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{Attribute, P256, bytes, no, number, template, yes};
 use pkcs11_tests::params::mechanism;
@@ -13,7 +21,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 const AUDIT_USE: CK_ATTRIBUTE_TYPE = CKA_VENDOR_DEFINED | 0x5352_0001;
 
-/// All tests share the process's log, so only one runs at a time.
+/// All tests share the process's log, so only one runs at a time. `Vault::plays` needs this too: it forks, and a fork
+/// closes the fixture's token file.
 fn alone() -> MutexGuard<'static, ()> {
     static LOCK: Mutex<()> = Mutex::new(());
     LOCK.lock().unwrap_or_else(PoisonError::into_inner)

@@ -20,7 +20,7 @@ fn an_operator_is_told_what_to_do() {
     hosts.join(C, "c");
     hosts.module.initialize(&hosts.config).expect("C_Initialize");
     // C sends nothing without an agent, because its durability is `local`.
-    hosts.start_agent(C);
+    members_publish_their_version(&mut hosts);
     hosts.stop_agent(C);
     hosts.pair(hosts.user(C), "only-on-c");
     a_history_that_grows(&mut hosts);
@@ -29,6 +29,22 @@ fn an_operator_is_told_what_to_do() {
         let (code, said) = check(&hosts);
         (code == 0 && said.starts_with("OK - 2 of 2 members in step")).then_some(())
     });
+}
+
+/// Starts the agent of C, which has published nothing so far.
+fn members_publish_their_version(hosts: &mut Hosts) {
+    let warning = |hosts: &Hosts| {
+        let locked = hosts.try_strongroom(A, &["user", "lock", "user"], "");
+        assert!(locked.status.success());
+        hosts.strongroom(A, &["user", "unlock", "user"], "");
+        String::from_utf8_lossy(&locked.stderr).into_owned()
+    };
+    soon("only c is unknown", || warning(hosts).contains("not seen yet: c.").then_some(()));
+    hosts.start_agent(C);
+    soon("c is known", || (!warning(hosts).contains("Members")).then_some(()));
+    hosts.all_the_same();
+    let status = hosts.status(C);
+    assert!(status["version"].is_string() && status["feature_level"].as_u64() >= Some(1), "{status}");
 }
 
 fn joins_while_a_member_of_etcd_stops(hosts: &mut Hosts) {

@@ -232,6 +232,20 @@ fn a_request_counts_again_only_at_once() {
 }
 
 #[test]
+fn unsigned_requests_cannot_flood_the_log_or_hide_signed_ones() {
+    let house = KeyStore::new();
+    let proxy = house.serve();
+    let mut kms = proxy.connect();
+    let stale = Request { time: Some(SystemTime::UNIX_EPOCH), ..house.pay.health() };
+    (0..200).for_each(|_| assert_eq!(kms.ask(&stale).status, 401));
+    let id = "x\u{9b}\u{202e}";
+    kms.ask(&called(house.pay.encrypt("orders", b"a data key", None), id)).fine();
+    proxy.line_of(id);
+    let refusals = proxy.lines().iter().filter(|line| line["status"] == 401).count();
+    assert!((1..100).contains(&refusals), "{refusals}");
+}
+
+#[test]
 fn the_audit_log_names_who_asked_for_a_key() {
     let house = KeyStore::new();
     let attribute = ["--name", "strongroom-audit-use", "--value", "true"];

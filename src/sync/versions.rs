@@ -73,3 +73,29 @@ pub(crate) fn remember(own: &Membership<'_>, statuses: &[KeyValue]) {
 fn cached(store: &Store) -> Result<Levels> {
     Ok(store.local(CACHE_ROW)?.and_then(|row| serde_json::from_slice(&row).ok()).unwrap_or_default())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::hosts::Hosts;
+    use crate::wire;
+    use strongroom::config::ResetPolicy;
+
+    #[test]
+    fn a_member_without_a_level_is_named_until_it_publishes_one() {
+        let hosts = Hosts::new(ResetPolicy::Keeps);
+        let [here, other] = [0, 1].map(|host| Membership::new(&hosts.tokens[host], "here/").unwrap());
+        let after = |status: Option<&[u8]>| {
+            let key = other.places.status(other.signer.id);
+            let value = status.map(|status| wire::pack(&other.store, &other.signer, &key, status).unwrap());
+            remember(&here, value.map(|value| KeyValue { key, value, ..KeyValue::default() }).as_slice());
+            let found = outdated(here.token).unwrap();
+            (found.older.len(), found.unknown.len())
+        };
+        assert_eq!(after(None), (0, 2));
+        assert_eq!(after(Some(br#"{"revision":1}"#)), (1, 1));
+        assert_eq!(after(None), (1, 1), "the last level stays");
+        let present = serde_json::to_vec(&HostStatus::of(other.token, &other.store).unwrap()).unwrap();
+        assert_eq!(after(Some(&present)), (0, 1));
+    }
+}

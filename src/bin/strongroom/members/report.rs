@@ -428,6 +428,32 @@ mod tests {
     }
 
     #[test]
+    fn an_older_member_is_named_without_an_alert() {
+        let row = |name: &str, feature_level| Row {
+            member: Member { id: Id::NONE, name: name.into(), signs: [0; 32], receives: [0; 32] },
+            this_host: false,
+            status: Some(strongroom_sync::HostStatus { feature_level, ..<_>::default() }),
+            standing: Some(Standing::InStep),
+            seen: None,
+        };
+        let report = report(&Overview {
+            agent: Some(Condition { connected: true, ..<_>::default() }),
+            here: <_>::default(),
+            is_older_copy: false,
+            unreachable: None,
+            newest: 0,
+            engine: None,
+            members: vec![row("old", 0), row("new", FEATURE_LEVEL)],
+        });
+        assert!(
+            report.level().is_none() && report.line().contains("restrictions: old |"),
+            "{}",
+            report.line()
+        );
+        assert_eq!(report.data["outdated_members"], json!(["old"]));
+    }
+
+    #[test]
     fn a_host_that_the_others_refuse_is_cut_off_while_it_reads_too() {
         let problems = |last_error: &str| {
             let agent = Condition { last_error: last_error.into(), reading: Some((0, 5)), ..<_>::default() };

@@ -1,0 +1,152 @@
+//! Untrusted text stays text in every output, and a failed write is never a success.
+
+use crate::text;
+use crate::vault::Vault;
+use pkcs11_tests::kms::soon;
+use pkcs11_tests::module_path;
+use serde_json::Value;
+use std::fs::File;
+use std::io::{Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::process::{Child, Stdio};
+
+const HOSTILE: &str = "x\u{1b}[2J\u{9b}\u{202e}";
+
+#[track_caller]
+fn assert_escaped(output: &str) {
+    assert!(!output.contains(['\u{1b}', '\u{9b}', '\u{202e}']), "{output:?}");
+}
+
+/// Takes an escape sequence as its program name, and tries 300 logins with a name that holds a forged line.
+const HOSTILE_CLIENT: &str = r#"
+import ctypes as C, os, sys
+os.environ["STRONGROOM_CONFIG"] = "client.toml"
+C.CDLL(None).prctl(15, b"bad\x1b[2J", 0, 0, 0)
+module, U = C.CDLL(sys.argv[1]), C.c_ulong
+session = U()
+assert module.C_Initialize(None) == 0 and module.C_OpenSession(U(0), U(6), None, None, C.byref(session)) == 0
+name = "x\nstrongroom: forged\x1b[2J\x9b\u202e".encode() + b"\x01" * 900
+for _ in range(300):
+    assert module.C_LoginUser(session, U(1), b"wrong", U(5), name, U(len(name))) != 0
+"#;
+
+/// A service that is killed if the test fails.
+struct Running(Child);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        let _ = self.0.kill().and_then(|()| self.0.wait());
+    }
+}
+
+#[test]
+fn a_client_without_a_pin_cannot_forge_or_flood_the_service_log() {
+    let vault = Vault::new();
+    let client = format!(
+        "[[service.client]]\naccount = \"{}\"\nusers = [\"user\"]\n",
+        text(&vault.ran("id", &["-u"])).trim()
+    );
+    vault.write("strongroom.toml", text(&vault.read("strongroom.toml")) + &client);
+    let metrics =
+        TcpListener::bind("127.0.0.1:0").and_then(|port| port.local_addr()).expect("a port").to_string();
+    let log = File::create(vault.path("log")).expect("a file");
+    let mut serve = vault.command(&["serve", "--socket", "socket", "--metrics", &metrics]);
+    let mut service = Running(serve.stderr(log).spawn().expect("a service"));
+    soon("the service is ready", || text(&vault.read("log")).contains("programs connect").then_some(()));
+    vault.write("client.toml", format!("[[slot]]\nservice = \"unix:{}\"\n", vault.path("socket").display()));
+    let module = module_path().canonicalize().expect("the module");
+    vault.ran("python3", &["-c", HOSTILE_CLIENT, module.to_str().expect("text")]);
+
+    let (mut stream, mut response) = (TcpStream::connect(&metrics).expect("metrics"), String::new());
+    stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: here\r\n\r\n").expect("a request");
+    stream.read_to_string(&mut response).expect("a response");
+    assert!(response.contains(r#"program="bad\\u{1b}[2J""#), "{response:?}");
+    assert_escaped(&vault.said(&["serve", "logout", HOSTILE, "--socket", "socket"]));
+
+    vault.ran("kill", &[&service.0.id().to_string()]);
+    assert!(service.0.wait().expect("its end").success());
+    let log = text(&vault.read("log"));
+    assert_escaped(&log);
+    assert!(log.lines().all(|line| !line.starts_with("strongroom: forged") && line.len() < 1100), "{log}");
+    let written = log.lines().filter(|line| line.contains("forged")).count();
+    let counts = log.lines().filter(|line| line.contains("caused by account"));
+    let count = |line: &str| line.split("suppressed ").nth(1)?.split(' ').next()?.parse::<usize>().ok();
+    assert!((1..150).contains(&written), "{log}");
+    assert_eq!(written + counts.filter_map(count).sum::<usize>(), 300, "{log}");
+}
+
+#[test]
+fn labels_are_escaped_and_keep_their_value_in_json() {
+    let vault = Vault::new();
+    assert_escaped(&vault.said(&["key", "create", HOSTILE, "--type", "AES-256"]));
+    assert_escaped(&vault.said(&["key", "suspend", HOSTILE]));
+    assert_escaped(&vault.said(&["key", "list", "--json"]));
+    assert_eq!(vault.keys()[0]["label"], HOSTILE);
+    assert_escaped(&vault.refused(1, &["key", "info", &HOSTILE.repeat(2), "--json"]));
+    assert_escaped(&vault.refused(2, &["key", HOSTILE]));
+
+    vault.said(&["slot", "rename", HOSTILE]);
+    assert_escaped(&vault.said(&["audit", "list", "--json"]));
+    vault.said(&["audit", "export", "--out", "export"]);
+    assert_escaped(&text(&vault.read("export")));
+    vault.said(&["audit", "verify", "export"]);
+    let renamed = &vault.events("token-renamed")[0]["details"];
+    assert!(
+        renamed.as_object().expect("details").values().any(|value: &Value| value == HOSTILE),
+        "{renamed}"
+    );
+}
+
+#[test]
+fn a_unit_refuses_a_line_break_and_warns_of_root() {
+    let vault = Vault::new();
+    vault.write("a\nb.toml", vault.read("strongroom.toml"));
+    vault.write("folder.toml", "[[slot]]\npath = \"a\\nb/token.db\"\n");
+    vault.write("socket.toml", "[[slot]]\npath = \"absent.db\"\n[service]\nsocket = \"a\\nb\"\n");
+    for (config, words) in [
+        ("a\nb.toml", &["serve", "--print-unit", "service"][..]),
+        ("a\nb.toml", &["agent", "--print-unit"]),
+        ("folder.toml", &["serve", "--print-unit", "service"]),
+        ("socket.toml", &["serve", "--print-unit", "socket"]),
+    ] {
+        let said = vault.refused(1, &[&["--config", config], words].concat());
+        assert!(said.contains("line break") && !said.contains("[Unit]"), "{said}");
+    }
+    for config in ["strongroom.toml", "socket.toml"] {
+        let ran = vault.run(&["--config", config, "serve", "--print-unit", "service"]);
+        assert!(ran.status.success());
+        assert_ne!(text(&ran.stdout).contains("\nUser="), text(&ran.stderr).contains("would run as root"));
+    }
+}
+
+#[test]
+fn a_full_disk_fails_every_command_and_a_closed_pipe_none() {
+    let vault = Vault::new();
+    vault.write("lines", "status\n");
+    let commands = [
+        "audit list",
+        "audit list --last 1",
+        "audit follow --since 1h",
+        "user list",
+        "interactive",
+        "--help",
+        "--version",
+    ];
+    for command in commands.into_iter().flat_map(|command| [command.to_owned(), format!("{command} --json")])
+    {
+        let run = |stdout: Stdio| {
+            let mut command = vault.command(&command.split(' ').collect::<Vec<_>>());
+            let lines = File::open(vault.path("lines")).expect("a file");
+            let ran = command.stdin(lines).stdout(stdout).output().expect("strongroom");
+            (ran.status.code(), text(&ran.stderr))
+        };
+        let (code, said) = run(File::create("/dev/full").expect("/dev/full").into());
+        assert!(code == Some(1) && said.contains("standard output: No space left"), "{command}: {said}");
+        let (_, closed) = std::io::pipe().expect("a pipe");
+        assert_eq!(run(closed.into()), (Some(0), String::new()), "{command}");
+    }
+    let mut failing = vault.command(&["key", "info", "absent", "--json"]);
+    let said =
+        failing.stdout(File::create("/dev/full").expect("/dev/full")).output().expect("strongroom").stderr;
+    assert!(text(&said).contains("absent") && text(&said).contains("No space left"), "{}", text(&said));
+}

@@ -1,0 +1,69 @@
+//! The reset policy: how `init` asks for it, and what `doctor` says of it.
+
+use crate::vault::Vault;
+use crate::{alone, text};
+
+/// Runs a command at a terminal, types a password at each prompt for one, and the next argument at each other question.
+const AT_A_TERMINAL: &str = r#"
+import os, pty, signal, sys, termios, time
+signal.alarm(60)
+answers = sys.argv[2:]
+pid, terminal = pty.fork()
+if pid == 0:
+    os.execvp("bash", ["bash", "-c", sys.argv[1]])
+seen = b""
+while True:
+    try:
+        seen += os.read(terminal, 4096)
+    except OSError:
+        break
+    if seen.endswith(b"[keeps]: "):
+        os.write(terminal, answers.pop(0).encode() + b"\n")
+        seen = b""
+    elif seen.endswith(b": ") and b"assword for" in seen.splitlines()[-1]:
+        while termios.tcgetattr(terminal)[3] & termios.ECHO:
+            time.sleep(0.01)
+        os.write(terminal, b"typed-password\n")
+        seen = b""
+assert os.waitpid(pid, 0)[1] == 0 and not answers, (seen, answers)
+"#;
+
+/// A folder whose configuration names a token that is not made yet.
+fn without_token() -> Vault {
+    let vault = Vault::new();
+    vault.write("strongroom.toml", text(&vault.read("strongroom.toml")).replace("token.db", "new/token.db"));
+    vault
+}
+
+#[test]
+fn init_asks_a_person_for_the_reset_policy_and_no_script() {
+    let (_alone, vault) = (alone(), without_token());
+    vault.write("terminal.py", AT_A_TERMINAL);
+    let typing = "env -u STRONGROOM_PASSWORD -u STRONGROOM_OFFICER_PASSWORD strongroom init";
+    for (command, answers, policy, has_user) in [
+        (typing.to_owned(), "unknown destroys", "destroys", true),
+        (typing.to_owned(), "''", "keeps", true),
+        (typing.to_owned(), "quorum", "quorum of 2", false),
+        (format!("{typing} --reset-policy destroys"), "", "destroys", true),
+        (format!("{typing} </dev/null"), "", "keeps", true),
+        ("strongroom init".to_owned(), "", "keeps", true),
+    ] {
+        vault.plays(&format!("rm -rf new; python3 terminal.py '{command}' {answers}"));
+        assert_eq!(vault.json(&["cluster", "info"])["reset_policy"], policy, "{command}");
+        assert_eq!(vault.said(&["user", "list"]).contains(" CU "), has_user, "{command}");
+    }
+}
+
+#[test]
+fn doctor_says_what_the_reset_policy_allows() {
+    let (_alone, vault) = (alone(), without_token());
+    for (policy, allows) in
+        [("keeps", "any one officer"), ("quorum", "officers together"), ("destroys", "destroys that")]
+    {
+        vault.plays(&format!("rm -rf new; strongroom init --reset-policy {policy}"));
+        let said = text(&vault.run(&["doctor", "--quick"]).stdout);
+        let line =
+            said.lines().find(|line| line.contains("reset policy")).unwrap_or_else(|| panic!("{said}"));
+        assert!(line.contains(policy) && line.contains(allows), "{line}");
+    }
+}
