@@ -16,6 +16,8 @@ mod files;
 mod log;
 #[cfg(unix)]
 mod records;
+#[cfg(unix)]
+mod reset_policy;
 mod services;
 
 use crate::Run;

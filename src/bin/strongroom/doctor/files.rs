@@ -81,6 +81,7 @@ pub fn slots(context: &mut Context, quick: bool, findings: &mut Vec<Finding>) ->
         findings.push(opened);
         if opens {
             findings.extend(seals(name("seals"), token));
+            findings.extend(super::reset_policy::allows(name("reset policy"), token));
             if !quick {
                 findings.push(records::records(name("records"), token));
             }
