@@ -96,7 +96,8 @@ impl Server {
         accept(|| listener.accept(), move |(stream, _)| self.converse(stream))
     }
 
-    fn converse(&'static self, stream: UnixStream) -> io::Result<()> {
+    /// Answers a program at a socket, until it hangs up.
+    pub fn converse(&'static self, stream: UnixStream) -> io::Result<()> {
         let (process, uid) = peer::process(&stream)?;
         let mut stream = Stream::plain(stream);
         let socket = Arc::clone(stream.socket());

@@ -127,6 +127,11 @@ pub(in crate::token) fn logouts_of(records: &impl ReadRecords, user: Id) -> Resu
     version(records, mirrored(user))
 }
 
+/// The user and the count, if this is the header of a logout counter.
+pub fn logout_counter(header: &Header) -> Option<(Id, u64)> {
+    (header.kind == Kind::Object && header.owner == LOGOUTS).then(|| (mirrored(header.id), header.version))
+}
+
 /// Ends all present logins of a user. Call it before changing the user's record, so that other hosts receive it first.
 pub(in crate::token) fn count_logout(change: &mut Change<'_>, user: Id) -> Result<()> {
     put(change, (LOGOUTS, mirrored(user)), &[], &[])
