@@ -11,6 +11,7 @@ mod shared;
 use cryptoki_sys::*;
 use hosts::{A, B, Hosts, LIMIT, soon};
 use pkcs11_tests::keys::{P256, bytes, yes};
+use pkcs11_tests::own_files::OwnFiles;
 use pkcs11_tests::role::{Role, play};
 use pkcs11_tests::{Module, PIN, RW, call};
 use std::io::{BufRead, BufReader, Write};
@@ -135,6 +136,32 @@ fn a_caller_survives_a_broken_line() {
         }
         soon("it is back", || role.ask("pair mended").starts_with("0:").then_some(()));
         role.end();
+    }
+    nothing_is_lost(hosts);
+}
+
+/// The connection to etcd, the runtime's own descriptors and the lock file are among those that a daemon closes. It
+/// cannot reach etcd by itself afterwards, but its files stay intact, and an agent synchronises for it.
+#[test]
+fn a_program_that_reuses_all_descriptors_keeps_its_files() {
+    let hosts = &mut *without_agent();
+    for (name, options) in [("caller", PATIENT_AND_ALONE), ("thread", PATIENT)] {
+        let mut daemon = program(&hosts.alone(B, options), "allowed");
+        made(&mut daemon, &format!("before-closing-{name}"));
+        if name == "thread" {
+            // Once this has arrived, the thread has nothing to do but wait.
+            hosts.pair(hosts.user(A), "for-the-daemon");
+            soon("it has arrived", || (daemon.ask("find for-the-daemon") == "1").then_some(()));
+        }
+        assert_ne!(daemon.number("reuse all"), 0);
+        soon("it has given up the lock", || hosts.keeper(B).is_none().then_some(()));
+        let refused = format!("{CKR_TOKEN_WRITE_PROTECTED}:");
+        assert!(daemon.ask("pair without-descriptors").starts_with(&refused), "{name}");
+        hosts.start_agent(B);
+        soon("the agent sends it", || daemon.ask("pair after-closing").starts_with("0:").then_some(()));
+        assert_eq!(daemon.ask("intact -"), "true", "{name}");
+        daemon.end();
+        hosts.kill_agent(B);
     }
     nothing_is_lost(hosts);
 }
@@ -342,6 +369,7 @@ fn a_program_with_a_thread_ends_cleanly_in_every_way() {
 
 /// A program that uses the module, and does what the test asks for.
 struct Program {
+    own: OwnFiles,
     module: Option<Module>,
     session: CK_SESSION_HANDLE,
     /// How many threads there were before the module was loaded.
@@ -396,6 +424,8 @@ impl Program {
             "storm" => self.storm(rest.parse().expect("a number")),
             "threads" => format!("{}:{}", tasks().0.len(), tasks().1 - self.before),
             "blocked" => blocked(),
+            "reuse" => self.own.replace_descriptors(rest).to_string(),
+            "intact" => self.own.are_intact().to_string(),
             "sigpipe" => {
                 // SAFETY: the default, as in every program that is not written in Rust.
                 unsafe { libc::signal(libc::SIGPIPE, libc::SIG_DFL) };
@@ -505,6 +535,6 @@ fn blocked() -> String {
 #[ignore = "the program on host B"]
 fn role_program() {
     let before = tasks().1;
-    let mut program = Program { module: Some(Module::load()), session: 0, before };
+    let mut program = Program { module: Some(Module::load()), session: 0, before, own: OwnFiles::default() };
     play(|word, rest| program.answer(word, rest));
 }

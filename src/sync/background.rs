@@ -5,13 +5,16 @@
 //! for it. It starts with signals blocked, so it handles none of the program's. If it panics, the program goes on. A
 //! forked child has no such thread, and forgets its parent's. The two share nothing but file locks, which belong to the
 //! parent alone (`store::process_lock`).
+//!
+//! If the program closes the thread's descriptors, the thread stops for good without dropping anything, and a new one
+//! takes its place.
 
-use super::on_this_thread;
+use super::canary::{self, Canary};
 use super::run::{Agent, keep};
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, OnceLock, PoisonError, Weak};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use strongroom::config::SlotConfig;
@@ -45,9 +48,20 @@ struct Thread {
     token: &'static Token,
     state: Mutex<State>,
     changed: Condvar,
-    /// Like `changed`, for async code.
-    called: Notify,
     handle: Mutex<Option<JoinHandle<()>>>,
+}
+
+/// Like [`Thread::changed`], for async code. It belongs to one runtime, and writes to a descriptor of that.
+#[derive(Default)]
+struct Waker {
+    called: Notify,
+    canary: OnceLock<Canary>,
+}
+
+impl Waker {
+    fn is_intact(&self) -> bool {
+        self.canary.get().is_none_or(Canary::is_intact)
+    }
 }
 
 #[derive(Default)]
@@ -57,6 +71,8 @@ struct State {
     ended: bool,
     /// The state that the log reported last.
     connected: bool,
+    /// Present while a runtime runs.
+    waker: Weak<Waker>,
 }
 
 /// Starts a thread for a slot. Touches no file and waits for nothing.
@@ -71,16 +87,10 @@ pub fn start(slot: &SlotConfig) {
         },
         state: Mutex::default(),
         changed: Condvar::new(),
-        called: Notify::new(),
         handle: Mutex::default(),
     });
-    let body = Arc::clone(&thread);
-    let started = std::thread::Builder::new().name("strongroom-sync".into()).spawn(move || body.run());
-    match started {
-        Ok(handle) => {
-            *locked(&thread.handle) = Some(handle);
-            threads.all.push(thread);
-        }
+    match thread.spawn(|_| {}) {
+        Ok(()) => threads.all.push(thread),
         Err(error) => {
             threads.resting.push(thread.token);
             log::warn!("cluster: no thread for slot {}: {error}", slot.id);
@@ -141,12 +151,57 @@ fn guarded<T>(work: impl FnOnce() -> Result<T>) -> Option<T> {
 
 impl Thread {
     fn tell(&self, change: impl FnOnce(&mut State)) {
-        change(&mut locked(&self.state));
+        let mut state = locked(&self.state);
+        change(&mut state);
+        let waker = state.waker.upgrade();
+        drop(state);
         self.changed.notify_all();
-        self.called.notify_one();
+        if let Some(waker) = waker.filter(|waker| waker.is_intact()) {
+            waker.called.notify_one();
+        }
     }
 
-    fn run(&self) {
+    fn spawn(self: &Arc<Self>, first: fn(&Thread)) -> std::io::Result<()> {
+        let (body, mut handle) = (Arc::clone(self), locked(&self.handle));
+        *handle = Some(std::thread::Builder::new().name("strongroom-sync".into()).spawn(move || {
+            first(&body);
+            body.run();
+        })?);
+        Ok(())
+    }
+
+    /// A runtime that checks its descriptors before and after each wait.
+    fn runtime(self: &Arc<Self>) -> Result<tokio::runtime::Runtime> {
+        let waker = Arc::new(Waker::default());
+        let (thread, watched) = (Arc::clone(self), Arc::clone(&waker));
+        let check = move || {
+            if !watched.is_intact() {
+                thread.abandon();
+            }
+        };
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        builder.on_thread_park(check.clone()).on_thread_unpark(check);
+        let (canary, runtime) = Canary::around(|| canary::build(&mut builder))?;
+        waker.canary.get_or_init(|| canary);
+        locked(&self.state).waker = Arc::downgrade(&waker);
+        Ok(runtime)
+    }
+
+    /// Hands the work to a new thread. This one sleeps for ever, because unwinding would close the program's files.
+    fn abandon(self: &Arc<Self>) -> ! {
+        log::warn!("cluster: the program closed the descriptors of the background thread");
+        // A forked child must not close what has these numbers now.
+        drop(strongroom::descriptors::of_parent());
+        // This thread keeps its store, so the new one opens another.
+        if let Err(error) = self.spawn(Thread::close) {
+            log::warn!("cluster: no thread for {}: {error}", self.token.path().display());
+        }
+        loop {
+            std::thread::park();
+        }
+    }
+
+    fn run(self: &Arc<Self>) {
         let (mut pause, mut after_failure) = (LOOK, LOOK);
         while self.rest(pause) {
             pause = match guarded(|| self.attempt()) {
@@ -164,7 +219,7 @@ impl Thread {
         self.close();
         {
             let mut threads = locked(&THREADS);
-            threads.all.retain(|thread| !std::ptr::eq(&**thread, self));
+            threads.all.retain(|thread| !Arc::ptr_eq(thread, self));
             threads.resting.push(self.token);
         }
         self.tell(|state| state.ended = true);
@@ -199,7 +254,7 @@ impl Thread {
     }
 
     /// Synchronises the token if no other process does. Returns how long to rest afterwards.
-    fn attempt(&self) -> Result<Duration> {
+    fn attempt(self: &Arc<Self>) -> Result<Duration> {
         let (Some(cluster), true) = (&self.token.config().cluster, self.token.is_made()) else {
             return Ok(LOOK_AGAIN);
         };
@@ -217,10 +272,10 @@ impl Thread {
             return Ok(LOOK);
         }
         let Some(sync_lock) = SyncLock::become_for(path)? else { return Ok(LOOK) };
-        on_this_thread(async {
+        self.runtime()?.block_on(async {
             let stopped = std::pin::pin!(self.stopped());
-            keep(self.token, cluster, self, sync_lock, stopped).await
-        })??;
+            keep(self.token, cluster, &**self, sync_lock, stopped).await
+        })?;
         Ok(LOOK)
     }
 }
@@ -236,8 +291,9 @@ impl Agent for Thread {
     }
 
     async fn stopped(&self) {
+        let waker = locked(&self.state).waker.upgrade().unwrap_or_default();
         while !locked(&self.state).stop && sync_lock::agent(self.token.path()).is_none() {
-            let _ = tokio::time::timeout(LOOK, self.called.notified()).await;
+            let _ = tokio::time::timeout(LOOK, waker.called.notified()).await;
         }
     }
 }

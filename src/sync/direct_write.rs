@@ -3,6 +3,7 @@
 //! connection stays open for the process's next change, because making one takes ten times as long as using it.
 
 use super::background;
+use super::canary::Canary;
 use super::engine::{Engine, Fault};
 use super::name_lookup::Names;
 use super::stop::Stop;
@@ -91,10 +92,14 @@ impl PendingWrite for Handed<'_> {
 struct Connection {
     engine: Engine,
     runtime: Runtime,
+    canary: Canary,
 }
 
 impl Connection {
     fn close(self) {
+        if !self.canary.is_intact() {
+            return std::mem::forget(self);
+        }
         drop(self.engine);
         // Does not wait for the runtime's tasks.
         self.runtime.shutdown_background();
@@ -119,7 +124,7 @@ fn idle(to: &ClusterConfig) -> Option<Connection> {
         std::mem::forget(idle);
         return None;
     }
-    if idle.to != *to || idle.since.elapsed() > KEPT {
+    if idle.to != *to || idle.since.elapsed() > KEPT || !idle.connection.canary.is_intact() {
         idle.connection.close();
         return None;
     }
@@ -163,9 +168,9 @@ impl<'a> Own<'a> {
         }
         let Some(sync_lock) = SyncLock::become_for(path)? else { return Ok(None) };
         let mut host = ThisHost::new(token, &cluster.prefix)?;
-        let (engine, runtime) = match idle(cluster) {
-            Some(Connection { engine, runtime }) => (Some(engine), runtime),
-            None => (None, runtime()?),
+        let (engine, (canary, runtime)) = match idle(cluster) {
+            Some(Connection { engine, runtime, canary }) => (Some(engine), (canary, runtime)),
+            None => (None, Canary::around(runtime)?),
         };
         let engine = runtime.block_on(async {
             let late = || Fault::CutOff("not reached, and all that is new read, in time".into());
@@ -181,7 +186,7 @@ impl<'a> Own<'a> {
         };
         host.report.condition.connected = true;
         sync_lock.tell(&host.report.condition)?;
-        let connection = Some(Connection { engine, runtime });
+        let connection = Some(Connection { engine, runtime, canary });
         Ok(Some(Own { host, connection, works: true, cluster, _sync_lock: sync_lock }))
     }
 }
@@ -248,7 +253,7 @@ async fn step(host: &mut ThisHost<'_>, engine: &mut Engine) -> std::result::Resu
 
 impl PendingWrite for Own<'_> {
     fn await_fate(&mut self, store: &Store, changed: &[Header], until: Instant) -> Result<Fate> {
-        let Connection { engine, runtime } = self.connection.as_mut().ok_or(Error::GeneralError)?;
+        let Connection { engine, runtime, .. } = self.connection.as_mut().ok_or(Error::GeneralError)?;
         let sending = send(&mut self.host, engine, self.cluster, (store, changed));
         let in_time = async { timeout_at(until.into(), sending).await };
         let settled = runtime.block_on(in_time).unwrap_or(Ok(Fate::Pending));

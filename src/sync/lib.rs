@@ -22,8 +22,10 @@
 //! | `compare` | compares every record with etcd; reads everything again on request |
 //! | `engine` | the etcd client, made of `etcd`, `etcd_errors`, `connection` and `name_lookup` |
 //! | `commit_watch` | notices what programs on this host commit |
+//! | `canary` | notices that the program has closed a runtime's descriptors |
 
 mod background;
+mod canary;
 mod catch_up;
 mod commit_watch;
 pub mod compare;
@@ -77,8 +79,7 @@ pub fn register() {
 
 /// The runtime for everything here. It runs on the caller's own thread.
 fn runtime() -> strongroom::error::Result<tokio::runtime::Runtime> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.map_err(|e| strongroom::error::Error::HostMemory.because(e))
+    canary::build(&mut tokio::runtime::Builder::new_current_thread())
 }
 
 fn on_this_thread<T>(work: impl Future<Output = T>) -> strongroom::error::Result<T> {
