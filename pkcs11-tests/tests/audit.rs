@@ -201,6 +201,26 @@ fn a_key_that_asks_for_it_has_each_use_recorded() {
 }
 
 #[test]
+fn a_caller_without_a_login_cannot_fill_the_log_with_its_own_keys() {
+    let (_alone, fixture) = (alone(), fixture());
+    let (module, session) = (&fixture.module, fixture.session);
+    let stored = aes(fixture, &[yes(AUDIT_USE), no(CKA_PRIVATE)]);
+    let uses = |key: &dyn Fn() -> CK_OBJECT_HANDLE| {
+        let entries = recorded(fixture, || (0..30).for_each(|_| assert_eq!(cmac(fixture, key()), CKR_OK)));
+        events(&entries).iter().filter(|event| **event == "use").count()
+    };
+    check(call!(module, C_Logout, session)).expect("logout");
+    let own = [number(CKA_VALUE_LEN, 32), yes(AUDIT_USE), no(CKA_PRIVATE)];
+    let (in_session, mut copy) = ([no(CKA_TOKEN)], 0);
+    let mut changes = template(&in_session);
+    check(call!(module, C_CopyObject, session, stored, changes.as_mut_ptr(), 1, &mut copy)).expect("a copy");
+    let of_own = uses(&|| module.generate(session, CKM_AES_KEY_GEN, &own).expect("a session key"));
+    let counts = [of_own, uses(&|| stored), uses(&|| copy)];
+    module.login(session, CKU_USER, pkcs11_tests::PIN).expect("login");
+    assert_eq!(counts, [4, 30, 30]);
+}
+
+#[test]
 fn logins_through_the_module() {
     let (_alone, fixture) = (alone(), fixture());
     let (module, session) = (&fixture.module, fixture.open());

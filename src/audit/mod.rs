@@ -56,15 +56,17 @@ events! {
     TokenInitialized = "token-initialized",
     /// This host got a new identity (AU): the file was restored or cloned.
     ApplianceMade = "appliance-made",
-    /// The first right password of a user in a process (CN_LOGIN).
+    /// A login (CN_LOGIN): a user's first in a process, and at a service the first from each client or account in an hour.
+    /// `via` is `ticket` or `kept-login` if it was restored without the PIN.
     Login = "login",
-    /// A wrong name or password, or a login of a locked user (CN_LOGIN). The entry has the name as it was typed;
-    /// `counted` is false if the PIN began with an unknown name. Of many such names there is one entry a second, and `more`
-    /// counts the others.
+    /// A wrong name or password, or a login that is not allowed (CN_LOGIN). `counted` is false if it did not count towards a
+    /// lock. Of many equal refusals only some get an entry, and `more` counts the others.
     LoginFailed = "login-failed",
-    /// A user was locked, after too many wrong passwords or by an officer.
+    /// A user was locked, after too many wrong passwords or by an officer. With `only=caller`, only this client or account is
+    /// shut out.
     Locked = "locked",
-    /// The end of a login (CN_LOGOUT, CN_APP_FINALIZE, CN_CLOSE_SESSION).
+    /// The end of a login (CN_LOGOUT, CN_APP_FINALIZE, CN_CLOSE_SESSION). With `logins=all`, `serve logout` ended all logins of
+    /// the user.
     Logout = "logout",
     /// Further logins and logouts of a user in one process, counted.
     LoginsRepeated = "logins-repeated",
@@ -242,6 +244,8 @@ pub struct Note {
     user: Option<Person>,
     objects: Vec<String>,
     details: BTreeMap<String, String>,
+    /// Set if a caller without a PIN can repeat the event at will: notes with the same subject share a rate limit.
+    pub(crate) limit_subject: Option<String>,
 }
 
 /// The most characters that are kept of a text from outside.
@@ -256,7 +260,14 @@ fn bounded(text: &str) -> String {
 
 impl Note {
     pub fn of(event: Event) -> Note {
-        Note { event, actor: None, user: None, objects: Vec::new(), details: BTreeMap::new() }
+        Note {
+            event,
+            actor: None,
+            user: None,
+            objects: Vec::new(),
+            details: BTreeMap::new(),
+            limit_subject: None,
+        }
     }
 
     /// Who caused it.

@@ -78,6 +78,11 @@ impl Note {
     }
 }
 
+/// Each key of the token has its own rate limit. Session keys share one, because a caller can create any number of them.
+fn limit_subject(event: Event, key: &Key) -> String {
+    if key.is_token() { format!("{} {}", event.name(), key.id()) } else { event.name().to_owned() }
+}
+
 /// The seed of the key that signs the log, from the fields of the token's own record.
 pub(in crate::token) fn seed_in(fields: &Object) -> Result<Secret> {
     let seed = Some(fields.bytes(AUDIT_KEY)).filter(|seed| !seed.is_empty()).map(Secret::from);
@@ -91,13 +96,27 @@ impl Token {
         self.record_note(note.by(access.login.map(|login| login.person())))
     }
 
-    /// As [`Token::record`], for a note that names its actor already.
-    pub fn record_note(&self, note: Note) -> Result<()> {
+    /// As [`Token::record`], for a note that names its actor already. A rate-limited note may be only counted.
+    pub fn record_note(&self, mut note: Note) -> Result<()> {
         let store = self.store()?;
         if store.read_only() {
             return Ok(());
         }
-        self.write(&store, Durable::OnDisk, |change| change.enter(note))
+        let admitted = match note.limit_subject.take() {
+            Some(subject) => self.throttled(subject, note)?,
+            None => Some(note),
+        };
+        admitted.map_or(Ok(()), |note| self.write(&store, Durable::OnDisk, |change| change.enter(note)))
+    }
+
+    /// The note of a key's use. Without a login it is rate-limited, because anybody can use public keys and create session
+    /// keys. A secret or private key of the token is exempt: its owner asked for each use, and chose to require no login.
+    pub(in crate::token) fn use_note(&self, access: Access<'_>, key: &Key) -> Note {
+        let mut note = Note::of(Event::Use).by(access.login.map(|login| login.person())).object(key.id());
+        if access.login.is_none() && (key.class() == CKO_PUBLIC_KEY || !self.is_stored_or_copy(key)) {
+            note.limit_subject = Some(limit_subject(Event::Use, key));
+        }
+        note
     }
 
     /// Records that a key left the token under another one. Session keys are recorded only if they ask for it.
@@ -105,8 +124,13 @@ impl Token {
         if !key.is_token() && !key.audits_use() {
             return Ok(());
         }
-        let note = Note::of(Event::Wrap).object(key.id());
+        let mut note = Note::of(Event::Wrap).object(key.id());
+        note.limit_subject = access.login.is_none().then(|| limit_subject(Event::Wrap, key));
         self.record(access, note.detail("under", wrapping.id()).detail("mechanism", mechanism))
+    }
+
+    fn is_stored_or_copy(&self, key: &Key) -> bool {
+        key.is_token() || self.index.read().is_copy(key)
     }
 
     /// Counts a login or logout, which is recorded later.

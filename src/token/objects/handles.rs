@@ -321,6 +321,11 @@ impl Index {
         self.copies.get(&copy).cloned()
     }
 
+    /// Whether a key in memory is a copy of a key in the file.
+    pub fn is_copy(&self, key: &Key) -> bool {
+        self.copies.values().any(|(_, made)| made.id() == key.id())
+    }
+
     /// Session objects and built-in objects, each with its session and its handle.
     pub fn sessions(&self) -> impl Iterator<Item = (u64, Handle, &Arc<Key>)> {
         self.in_memory.iter().filter_map(|(session, handle)| match self.places.get(handle) {

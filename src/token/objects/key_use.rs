@@ -1,7 +1,7 @@
 //! The one gate for the use of a key. [`Token::key_for_use`] gives a key that passed every check, and the other rooms
 //! cannot look up a key without them. To add a check: a line in [`Token::may_use`].
 
-use crate::audit::{Event, Note};
+use crate::audit::Note;
 use crate::error::{Error, Result};
 use crate::mechanism::approval::{Service, Unapproved};
 use crate::mechanism::{Key, Mechanism, Params};
@@ -86,8 +86,7 @@ impl UsableKey<'_> {
     #[cold]
     pub fn note(&self) -> Note {
         let (purpose, mechanism) = self.names;
-        let note = Note::of(Event::Use).by(self.access.login.map(|login| login.person()));
-        note.object(self.key.id()).detail("purpose", purpose).detail("mechanism", mechanism)
+        self.token.use_note(self.access, &self.key).detail("purpose", purpose).detail("mechanism", mechanism)
     }
 
     /// The key, for work whose result nobody gets before the use is recorded. A length query, which is no use, does the
