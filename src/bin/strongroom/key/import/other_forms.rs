@@ -182,7 +182,7 @@ pub fn file(path: &Path, bytes: &[u8], text: &str) -> Option<Failure> {
 /// The failure for a file that is nothing of all this.
 pub fn unknown(path: &Path, bytes: &[u8]) -> Failure {
     let failure = damaged(path, "this is neither PEM nor DER");
-    match matches!(bytes.len(), 16 | 24 | 32) || is_text(bytes.trim_ascii()) {
+    match matches!(bytes.len(), 16 | 24 | 32) || is_text(bytes) {
         true => failure.next(format!(
             "if it is a secret key: `strongroom key import secret {} --key-type aes`.",
             quoted(path)

@@ -55,13 +55,21 @@ pub enum Encoding {
     Base64,
 }
 
+/// The characters of a text file without its byte order mark, blanks and line breaks. `None`: it is no text.
+fn without_whitespace(bytes: &[u8]) -> Option<Secret> {
+    let text = Secret::from(config::text(bytes).ok()?.into_bytes());
+    let mut packed = String::with_capacity(text.len());
+    packed.extend(std::str::from_utf8(&text).ok()?.split_whitespace());
+    Some(Secret::from(packed.into_bytes()))
+}
+
 /// Whether the bytes of a file may be a key written as text, in hex or base64. A random key never looks like text.
 pub fn is_text(bytes: &[u8]) -> bool {
-    let is_hex = bytes.iter().all(u8::is_ascii_hexdigit);
-    let padding = bytes.iter().rev().take_while(|byte| **byte == b'=').count();
-    let plain = &bytes[..bytes.len() - padding];
-    let is_base64 = plain.iter().all(|byte| byte.is_ascii_alphanumeric() || b"+/-_".contains(byte));
-    bytes.len() >= 16 && (is_hex || is_base64)
+    let Some(text) = without_whitespace(bytes) else { return false };
+    let padding = text.iter().rev().take_while(|byte| **byte == b'=').count();
+    // The digits of hex are among those of base64.
+    let is_digit = |byte: &u8| byte.is_ascii_alphanumeric() || b"+/-_".contains(byte);
+    text.len() >= 16 && text[..text.len() - padding].iter().all(is_digit)
 }
 
 /// Where the password of a file of keys comes from.
@@ -138,7 +146,8 @@ pub fn stem(path: &Path) -> String {
 /// A secret key's bytes. `encoding`: `None` if nobody said how they stand in the file.
 pub fn secret(path: &Path, encoding: Option<Encoding>) -> Result<Secret, Failure> {
     let bytes = file(path)?;
-    let text = || std::str::from_utf8(&bytes).ok().map(|text| text.split_whitespace().collect::<String>());
+    let packed = without_whitespace(&bytes);
+    let text = || std::str::from_utf8(packed.as_ref()?).ok();
     let (read, what) = match encoding {
         None if is_text(&bytes) => {
             return Err(damaged(
@@ -148,7 +157,7 @@ pub fn secret(path: &Path, encoding: Option<Encoding>) -> Result<Secret, Failure
             .next("say --encoding hex or base64; or binary, if these characters are the key."));
         }
         None | Some(Encoding::Binary) => return Ok(bytes),
-        Some(Encoding::Hex) => (text().and_then(|text| Some(hex(&text).ok()?.0)), "this is not hex"),
+        Some(Encoding::Hex) => (text().and_then(|text| Some(hex(text).ok()?.0)), "this is not hex"),
         Some(Encoding::Base64) => {
             let plain = text().map(|text| text.replace('-', "+").replace('_', "/"));
             let read = plain.and_then(|text| STANDARD_NO_PAD.decode(text.trim_end_matches('=')).ok());
