@@ -1,10 +1,11 @@
-//! Reads the attributes that a caller left out from the X.509 certificate itself.
+//! Reads from an X.509 certificate the attributes that a caller left out, and whether it is valid.
 
 use super::{Object, Value};
 use crate::crypto::Hash;
-use crate::crypto::der::{GENERALIZED_TIME, INTEGER, Reader, SEQUENCE, UTC_TIME};
+use crate::crypto::der::{GENERALIZED_TIME, INTEGER, OCTET_STRING, OID, Reader, SEQUENCE, UTC_TIME};
 use crate::error::{Error, Result};
 use cryptoki_sys::*;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 /// Fills CKA_SUBJECT, CKA_ISSUER, CKA_SERIAL_NUMBER, CKA_PUBLIC_KEY_INFO and CKA_CHECK_VALUE from CKA_VALUE where
 /// they are absent or empty. An empty check value stays empty: the caller declined it. If the value is no X.509
@@ -29,6 +30,73 @@ pub fn fill(object: &mut Object) -> Result<()> {
         object.set(CKA_CHECK_VALUE, Value::Bytes(Hash::Sha1.digest(&value)[..3].to_vec()));
     }
     Ok(())
+}
+
+/// Where a moment lies in a certificate's validity period.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Period {
+    NotYetValid,
+    Valid,
+    Expired,
+}
+
+impl Period {
+    /// `None`: this is no X.509 certificate.
+    pub fn of(der: &[u8], now: SystemTime) -> Option<Period> {
+        let [begins, ends] = validity(der)?;
+        Some(match timestamp(now) {
+            now if now < begins => Period::NotYetValid,
+            now if now > ends => Period::Expired,
+            _ => Period::Valid,
+        })
+    }
+
+    /// What is appended to the label of a certificate that is stored beside a valid one.
+    pub fn label_suffix(self) -> &'static str {
+        match self {
+            Period::NotYetValid => ".upcoming",
+            Period::Valid => "",
+            Period::Expired => ".expired",
+        }
+    }
+}
+
+/// A certificate's label without [`Period::label_suffix`].
+pub fn without_period_suffix(label: &str) -> &str {
+    let mut suffixes = [Period::NotYetValid, Period::Expired].into_iter().map(Period::label_suffix);
+    suffixes.find_map(|suffix| label.strip_suffix(suffix)).unwrap_or(label)
+}
+
+/// A moment in the form of [`validity`], which sorts as text.
+pub fn timestamp(at: SystemTime) -> Vec<u8> {
+    // RFC 3339 has no year after 9999, and `humantime` none before 1970.
+    let last = UNIX_EPOCH + std::time::Duration::from_secs(253_402_300_799);
+    let text = humantime::format_rfc3339_seconds(at.clamp(UNIX_EPOCH, last)).to_string();
+    text.bytes().filter(|byte| byte.is_ascii_digit() || *byte == b'Z').collect()
+}
+
+/// Whether the basic constraints of an X.509 certificate say that it is a CA's (RFC 5280 §4.2.1.9).
+pub fn is_ca(der: &[u8]) -> bool {
+    const BOOLEAN: u8 = 0x01;
+    const EXTENSIONS: u8 = 0xa3;
+    const BASIC_CONSTRAINTS: &[u8] = &[0x55, 0x1d, 0x13];
+    let ca_flag = || {
+        let mut body = Reader::new(der).sequence()?.sequence()?;
+        while let Some(tag) = body.peek().filter(|tag| *tag != EXTENSIONS) {
+            body.take(tag)?;
+        }
+        let mut extensions = Reader::new(body.take(EXTENSIONS)?).sequence()?;
+        loop {
+            let mut extension = extensions.sequence()?;
+            if extension.take(OID)? == BASIC_CONSTRAINTS {
+                if extension.peek() == Some(BOOLEAN) {
+                    extension.take(BOOLEAN)?;
+                }
+                return Reader::new(extension.take(OCTET_STRING)?).sequence()?.take(BOOLEAN);
+            }
+        }
+    };
+    ca_flag().is_some_and(|flag| flag != [0])
 }
 
 /// When an X.509 certificate begins and ends to be good, as YYYYMMDDHHMMSSZ. `None`: it is none.

@@ -253,6 +253,9 @@ calls! {
 
     fn is_certified(key: Handle) -> bool = |here| here.run(|token, access| token.is_certified(access, key));
 
+    /// Succeeds where a certificate that is not valid today finishes no rotation. Older services lack this call.
+    fn checks_certificate_dates() -> () = |here| here.token().map(drop);
+
     fn rotate(key: Handle) -> Rotated = |here| here.run(|token, access| token.rotate(access, key));
 
     fn prepare_rotation(key: Handle) -> Rotated = |here| {

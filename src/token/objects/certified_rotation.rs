@@ -3,7 +3,8 @@
 //! Others know a key pair by its certificate or its public half. A server that finds the new key and has the old
 //! certificate does not start. So the old key signs, and its label finds it, until the owner brings a certificate for
 //! the next version into the token, or says that there is one elsewhere. Even then the old key signs until the end of the
-//! next day: programs that run go on with the certificate that they have.
+//! next day: programs that run go on with the certificate that they have. A certificate that is expired or not yet valid
+//! finishes no rotation.
 //!
 //! No attribute says that a version waits. It waits while an earlier one of its series is not CKA_STRONGROOM_RETIRED,
 //! which every build understands: hosts of a cluster need not be of one build.
@@ -13,6 +14,7 @@ use crate::crypto::der::{OCTET_STRING, element};
 use crate::crypto::pkcs8::PublicKey;
 use crate::crypto::{Hash, pkcs8};
 use crate::error::{Error, Result};
+use crate::object::certificate::{Period, without_period_suffix};
 use crate::object::{AttributeType, Object, Value, restrictions, version};
 use crate::token::objects::rotation::{Begins, day, follow, replace, rewrite, sharers};
 use crate::token::objects::sharing::HolderChange;
@@ -22,20 +24,36 @@ use crate::token::records::object::Opened;
 use crate::token::transaction::Durable;
 use crate::token::{Access, Handle, Rotated, TRIES, Token};
 use cryptoki_sys::*;
+use std::time::SystemTime;
+
+/// The modulus or the point of a certificate or a public key, as its private key has it. `None` for other kinds of key.
+pub(super) fn public_value(object: &Object) -> Option<(AttributeType, Value)> {
+    match pkcs8::decode_public(object.bytes(CKA_PUBLIC_KEY_INFO))? {
+        PublicKey::Rsa(key) => Some((CKA_MODULUS, Value::Bytes(key.modulus))),
+        PublicKey::Ec(_, point) | PublicKey::Edwards(_, point) => {
+            Some((CKA_EC_POINT, Value::Bytes(element(OCTET_STRING, &[&point]))))
+        }
+        _ => None,
+    }
+}
 
 /// The attribute by which the private half of a certificate's key is found.
 fn key_of(certificate: &Object) -> Option<(AttributeType, Value)> {
-    let info = certificate.bytes(CKA_PUBLIC_KEY_INFO);
-    let (kind, value) = match pkcs8::decode_public(info) {
-        Some(PublicKey::Rsa(key)) => (CKA_MODULUS, key.modulus),
-        Some(PublicKey::Ec(_, point) | PublicKey::Edwards(_, point)) => {
-            (CKA_EC_POINT, element(OCTET_STRING, &[&point]))
-        }
-        // The next version of a pair has this SHA-1 as its CKA_ID.
-        Some(_) => (CKA_ID, Hash::Sha1.digest(pkcs8::public_bits(info)?).to_vec()),
-        None => (CKA_ID, certificate.bytes(CKA_ID).to_vec()),
-    };
-    (!value.is_empty()).then_some((kind, Value::Bytes(value)))
+    public_value(certificate).or_else(|| {
+        let info = certificate.bytes(CKA_PUBLIC_KEY_INFO);
+        let id = match pkcs8::decode_public(info) {
+            // The next version of a pair has this SHA-1 as its CKA_ID.
+            Some(_) => Hash::Sha1.digest(pkcs8::public_bits(info)?).to_vec(),
+            None => certificate.bytes(CKA_ID).to_vec(),
+        };
+        (!id.is_empty()).then_some((CKA_ID, Value::Bytes(id)))
+    })
+}
+
+/// Whether a certificate is valid now. Any other object, and a certificate whose dates cannot be read, counts as valid.
+fn period(object: &Object) -> Period {
+    let der = (object.class() == CKO_CERTIFICATE).then(|| object.bytes(CKA_VALUE));
+    der.and_then(|der| Period::of(der, SystemTime::now())).unwrap_or(Period::Valid)
 }
 
 /// The CKA_IDs that programs compute from a key (SHA-1 of the public key, or of an RSA key's modulus, as NSS does). Any
@@ -67,16 +85,26 @@ impl Pair {
 
     /// The label for an object that takes the place of this pair's one of its class. `waited`: the new key's until now.
     /// `None`: the object keeps its own.
-    fn label_for(&self, object: &Object, waited: &[u8]) -> Option<&[u8]> {
+    fn label_for(&self, object: &Object, waited: &[u8]) -> Option<Vec<u8>> {
+        let plain_label = |object: &Object| {
+            let label = object.bytes(CKA_LABEL);
+            let text = str::from_utf8(label).ok().filter(|_| object.class() == CKO_CERTIFICATE);
+            text.map_or(label, |text| without_period_suffix(text).as_bytes()).to_vec()
+        };
         let same = self.all().find(|one| one.key.class() == object.class());
-        let follows_key = object.class() == CKO_PUBLIC_KEY || object.bytes(CKA_LABEL) == waited;
-        same.map(|one| one.key.object().bytes(CKA_LABEL)).or(follows_key.then(|| self.label()))
+        let follows_key = object.class() == CKO_PUBLIC_KEY || plain_label(object) == waited;
+        same.map(|one| plain_label(one.key.object())).or(follows_key.then(|| self.label().to_vec()))
+    }
+
+    fn has_valid_certificate(&self) -> bool {
+        self.all().any(|one| one.key.class() == CKO_CERTIFICATE && period(one.key.object()) == Period::Valid)
     }
 }
 
 impl Token {
     /// Makes the next version of a key pair, which waits beside it: the old one signs and keeps its label. If a version
-    /// waits already, answers that one. Errors as for [`Token::rotate`].
+    /// waits already, answers that one; for a secret key that is `ActionProhibited`. Other errors as for
+    /// [`Token::rotate`].
     pub fn prepare_rotation(&self, access: Access<'_>, key: Handle) -> Result<Rotated> {
         self.new_version(access, key, Begins::Beside)
     }
@@ -119,8 +147,11 @@ impl Token {
             for one in new.all() {
                 // The successor of a key whose time is over is there to be used.
                 let mut object = version::without_past_end(one.key.object(), day(0));
-                if let Some(label) = old.label_for(&object, new.label()) {
-                    object.set(CKA_LABEL, Value::Bytes(label.to_vec()));
+                if let Some(mut label) = old.label_for(&object, new.label()) {
+                    if new.has_valid_certificate() && !label.is_empty() {
+                        label.extend(period(&object).label_suffix().as_bytes());
+                    }
+                    object.set(CKA_LABEL, Value::Bytes(label));
                 }
                 version::take_id(&mut object, key.object());
                 if one.header.id != new.key.header.id {
@@ -186,7 +217,11 @@ impl Token {
         let Some(term) = key_of(certificate) else { return Ok(()) };
         for key in self.find(access, &vec![(CKA_CLASS, Value::Ulong(CKO_PRIVATE_KEY)), term])? {
             if let Some(before) = self.predecessor(access, key)? {
-                self.finish_rotation(access, before)?;
+                if period(certificate) == Period::Valid {
+                    self.finish_rotation(access, before)?;
+                } else {
+                    log::warn!("the certificate is not valid today, so its key stays a pending version");
+                }
                 continue;
             }
             let key = self.resolve(access, key)?.1;

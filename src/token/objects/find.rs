@@ -21,7 +21,7 @@ use crate::object::attribute::{AttributeType, CKA_STRONGROOM_MADE_AT, CKA_STRONG
 use crate::object::{Object, Template, Value, certificate, rules, search, version};
 use crate::store::{Id, Kind, RowId, Store};
 use crate::token::objects::handles::{BUILT_IN, Cached};
-use crate::token::objects::{profile, restrictions, rotation, sharing};
+use crate::token::objects::{profile, restrictions, sharing};
 use crate::token::policy::Operation;
 use crate::token::records::object::Opened;
 use crate::token::records::user_keys::OWN_DATA_KEY_LENGTH;
@@ -30,6 +30,7 @@ use cryptoki_sys::*;
 use std::cell::LazyCell;
 use std::cmp::Reverse;
 use std::collections::HashSet;
+use std::time::SystemTime;
 
 /// The token objects that a search found, in their final order.
 struct Found {
@@ -148,7 +149,7 @@ impl Token {
     ) -> Result<Vec<Match>> {
         let store = self.looked()?;
         let mut found = Vec::new();
-        let today = LazyCell::new(|| rotation::day(0));
+        let now = LazyCell::new(|| certificate::timestamp(SystemTime::now()));
         for _ in 0..TRIES {
             let (version, seen) = {
                 let index = self.index.read();
@@ -163,7 +164,7 @@ impl Token {
                 .filter(|cached| self.matches(access, &cached.opened, template, holder_changes))
             {
                 Some(cached) => {
-                    let rank = Rank::of(cached.opened.key.object(), || &today[..]);
+                    let rank = Rank::of(cached.opened.key.object(), || &now[..]);
                     let origin = Origin::of(cached, access);
                     try_push(&mut found, Match { id, origin, row: cached.row, rank })
                 }
@@ -259,7 +260,7 @@ impl Origin {
 }
 
 impl Rank {
-    fn of<'a>(object: &Object, today: impl FnOnce() -> &'a [u8]) -> Rank {
+    fn of<'a>(object: &Object, now: impl FnOnce() -> &'a [u8]) -> Rank {
         if object.key_type().is_some() {
             return Rank::Key {
                 made_at: object.bytes(CKA_STRONGROOM_MADE_AT).try_into().unwrap_or_default(),
@@ -268,7 +269,7 @@ impl Rank {
         if object.class() == CKO_CERTIFICATE
             && let Some([begins, expires]) = certificate::validity(object.bytes(CKA_VALUE))
         {
-            return Rank::Certificate { is_future: &begins[..] > today(), expires: Reverse(expires) };
+            return Rank::Certificate { is_future: &begins[..] > now(), expires: Reverse(expires) };
         }
         Rank::Other
     }
@@ -317,6 +318,7 @@ fn try_push<T>(list: &mut Vec<T>, item: T) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::token::objects::rotation;
 
     #[test]
     fn a_timestamp_has_the_length_of_the_stored_ones() {

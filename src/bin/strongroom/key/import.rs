@@ -20,7 +20,7 @@ use super::find;
 use super::method::{Hashes, Method};
 use crate::Run;
 use crate::context::Context;
-use crate::output::{Answer, Failure, Outcome};
+use crate::output::{Answer, Failure, Outcome, notice};
 use crate::progress::Progress;
 use cryptoki_sys::*;
 use place::{Placed, Placing, Refused};
@@ -145,6 +145,9 @@ struct Row {
     label: String,
     objects: Vec<String>,
     key_id: String,
+    dates: Option<[String; 2]>,
+    finished: Vec<Json>,
+    notes: Vec<String>,
 }
 
 impl Row {
@@ -155,13 +158,22 @@ impl Row {
             label: placed.label,
             objects: placed.made,
             key_id: hex(&placed.id),
+            dates: placed.dates,
+            finished: placed.finished.iter().map(|rotation| json!(rotation)).collect(),
+            notes: placed.notes,
         }
     }
 
-    /// The row in JSON. `noun` is the field for its source: `file` or `object`.
-    fn json_row(self, noun: &str) -> Json {
-        let Row { source, outcome, label, objects, key_id } = self;
-        json!({ noun: source, "outcome": outcome, "label": label, "objects": objects, "key_id": key_id })
+    /// The row in JSON. `noun` is the field for its source: `file` or `object`. `with_dates`: some row has a certificate.
+    fn json_row(self, noun: &str, with_dates: bool) -> Json {
+        let Row { source, outcome, label, objects, key_id, dates, .. } = self;
+        let mut row =
+            json!({ noun: source, "outcome": outcome, "label": label, "objects": objects, "key_id": key_id });
+        if with_dates {
+            let [from, until] = dates.unwrap_or_default();
+            (row["valid_from"], row["valid_until"]) = (from.into(), until.into());
+        }
+        row
     }
 }
 
@@ -278,7 +290,13 @@ fn each<T>(
 }
 
 fn answer(noun: &str, rows: Vec<Row>) -> Answer {
-    Answer::rows(&format!("{noun}s"), rows.into_iter().map(|row| row.json_row(noun)).collect())
+    // Only now: the report on a failed file takes all earlier notices for its reasons.
+    rows.iter().flat_map(|row| row.notes.clone()).for_each(notice);
+    let finished: Vec<Json> = rows.iter().flat_map(|row| row.finished.clone()).collect();
+    let with_dates = rows.iter().any(|row| row.dates.is_some());
+    let rows = rows.into_iter().map(|row| row.json_row(noun, with_dates)).collect();
+    let answer = Answer::rows(&format!("{noun}s"), rows);
+    if finished.is_empty() { answer } else { answer.with("finished_rotations", finished.into()) }
 }
 
 /// Warns of labels that several keys have now. Comes after the reports on failed imports.

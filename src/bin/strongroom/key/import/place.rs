@@ -1,16 +1,18 @@
 //! Makes token objects from what a file holds: all are checked, compared with those in the token, and then made
 //! together or not at all.
 
+mod renewal;
+
 use super::read::{Item, Kind};
 use super::sound::{Half, half, material, public_info};
 use crate::key::attributes::{Assignment, assignment};
 use crate::key::describe::Seen;
 use crate::key::find::text;
 use crate::key::generate::template;
-use crate::key::state;
-use crate::output::{Failure, notice};
+use crate::output::Failure;
 use crate::parameters::{Bytes, hex};
 use cryptoki_sys::*;
+use renewal::{FinishedRotation, Renewal};
 use strongroom::crypto::pkcs8::PrivateKey;
 use strongroom::crypto::{Hash, Secret};
 use strongroom::error::Error;
@@ -18,9 +20,7 @@ use strongroom::mechanism::{self, Mechanism, import};
 use strongroom::object::{Template, Value};
 use strongroom::service::command::Session;
 use strongroom::token::Handle;
-use x509_parser::certificate::X509Certificate;
 use x509_parser::parse_x509_certificate;
-use x509_parser::x509::X509Name;
 
 /// How imported keys are to be.
 #[derive(Clone, clap::Args)]
@@ -37,7 +37,7 @@ pub struct Placing {
     /// Users (CU) who may use the key.
     #[arg(long, num_args = 1.., value_name = "NAME", alias = "share-crypto-users")]
     pub share_with: Vec<String>,
-    /// Keep the certificate that a renewed one would replace: of the same key, subject and issuer, or signed by the key itself.
+    /// Keep the certificate that a renewed one would replace: one of the same key and subject.
     #[arg(long)]
     pub beside: bool,
     /// Leave out what the token has already, without an error.
@@ -71,6 +71,7 @@ impl From<Error> for Refused {
 }
 
 /// The result for one source.
+#[derive(Default)]
 pub struct Placed {
     pub label: String,
     pub id: Vec<u8>,
@@ -78,6 +79,11 @@ pub struct Placed {
     pub made: Vec<String>,
     /// All of it was in the token before.
     pub present: bool,
+    /// When its first certificate becomes valid and when it expires, as RFC 3339.
+    pub dates: Option<[String; 2]>,
+    pub finished: Vec<FinishedRotation>,
+    /// Sentences for people.
+    pub notes: Vec<String>,
 }
 
 /// Collects the objects to make from one source.
@@ -98,8 +104,8 @@ struct Placer<'a> {
     beside: Vec<String>,
     /// Label and id of the first object.
     first: Option<(String, Vec<u8>)>,
-    /// Certificates whose place a renewed one takes.
-    replaced: Vec<Handle>,
+    /// The plan for each certificate.
+    renewals: Vec<Renewal>,
 }
 
 /// The template for the token's objects of a class with these attributes.
@@ -119,8 +125,8 @@ impl<'a> Placer<'a> {
     fn new(session: &'a Session, placing: &'a Placing, fallback: &'a str) -> Placer<'a> {
         let (new, absent, made, done) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
         let (present, beside) = (Vec::new(), Vec::new());
-        let (first, replaced) = (None, Vec::new());
-        Placer { session, placing, fallback, new, absent, made, done, present, beside, first, replaced }
+        let (first, renewals) = (None, Vec::new());
+        Placer { session, placing, fallback, new, absent, made, done, present, beside, first, renewals }
     }
 
     /// The label of an object of the token with these attributes. If there is none, none may come before this import
@@ -248,41 +254,6 @@ impl<'a> Placer<'a> {
         Ok(())
     }
 
-    /// The certificates that this one renews: of the same key, subject and issuer, and good for a shorter time. So also one
-    /// that the key signed itself until a CA did, but not that of a CA: others may trust it.
-    fn renewed(&self, new: &X509Certificate<'_>, der: &[u8]) -> Result<Vec<Handle>, Failure> {
-        if self.placing.beside {
-            return Ok(Vec::new());
-        }
-        let of_key = (CKA_PUBLIC_KEY_INFO, Value::Bytes(new.public_key().raw.to_vec()));
-        let mut found = stored(self.session, CKO_CERTIFICATE, &[of_key])?;
-        // As text: programs encode the same name in different ways.
-        let is_same = |one: &X509Name<'_>, other: &X509Name<'_>| one.to_string() == other.to_string();
-        let mut stays = None;
-        found.retain(|found| {
-            let value = Seen { session: self.session, key: *found }.bytes(CKA_VALUE);
-            let renewed = parse_x509_certificate(&value).is_ok_and(|(_, old)| {
-                is_same(old.subject(), new.subject())
-                    && match is_same(old.issuer(), new.issuer()) {
-                        true => old.validity().not_after < new.validity().not_after,
-                        false => is_same(old.issuer(), old.subject()) && !old.is_ca(),
-                    }
-            });
-            if !renewed && value != der {
-                stays = Some(*found);
-            }
-            renewed
-        });
-        if let Some(stays) = stays {
-            let id = state::text(self.session, stays, CKA_UNIQUE_ID)?;
-            notice(format!(
-                "Its key has another certificate, too, for another subject or issuer, and Java may show the key by another \
-                 alias now. `strongroom certificate delete {id}` takes that one away."
-            ));
-        }
-        Ok(found)
-    }
-
     /// Gives a certificate that is there already the CKA_ID of its key: another program may have given it another one.
     fn join_key(&self, terms: &[Assignment], id: &[u8]) -> Result<(), Failure> {
         for there in stored(self.session, CKO_CERTIFICATE, terms)? {
@@ -293,7 +264,8 @@ impl<'a> Placer<'a> {
         Ok(())
     }
 
-    fn certificate(&mut self, der: &[u8], name: Option<&String>) -> Result<(), Failure> {
+    /// `file`: all certificates of the same source.
+    fn certificate(&mut self, der: &[u8], name: Option<&String>, file: &[&[u8]]) -> Result<(), Failure> {
         let broken = || Failure::new("A certificate in it is damaged.");
         let (rest, certificate) = parse_x509_certificate(der).map_err(|_| broken())?;
         if !rest.is_empty() {
@@ -305,13 +277,12 @@ impl<'a> Placer<'a> {
             half.as_ref().and_then(|half| self.done.iter().find(|(info, ..)| *info == half.info)).cloned();
         let common = certificate.subject().iter_common_name().next().and_then(|name| name.as_str().ok());
         let common = common.map(str::to_owned);
-        let before = self.renewed(&certificate, der)?;
-        let before_label = before.first().map(|before| label_of(self.session, *before));
+        let mut renewal = Renewal::plan(self.session, (der, &certificate), file, self.placing.beside)?;
         let (label, id) = match (own, half) {
             (Some((_, label, id)), _) => (label, id),
             (None, half) => {
                 let only = self.placing.label.as_ref().filter(|_| self.first.is_none());
-                let usual = before_label.as_ref().or(name).or(common.as_ref());
+                let usual = renewal.inherited_label.as_ref().or(name).or(common.as_ref());
                 let label = only.or(usual).map_or(self.fallback, |name| name);
                 let id = match (&half, &self.placing.id) {
                     (Some(half), _) => self.id(half)?,
@@ -321,6 +292,7 @@ impl<'a> Placer<'a> {
                 (label.to_owned(), id)
             }
         };
+        let label = renewal.choose_label(self.session, label);
         let terms = [
             (CKA_SUBJECT, Value::Bytes(certificate.subject().as_raw().to_vec())),
             (CKA_VALUE, Value::Bytes(der.to_vec())),
@@ -329,6 +301,7 @@ impl<'a> Placer<'a> {
         if let Some(there) = self.there(CKO_CERTIFICATE, &terms)? {
             self.beside.push(there);
             self.join_key(&terms, &id)?;
+            self.renewals.push(renewal);
         } else if !self.new.iter().any(|template| template.contains(value)) {
             self.new.push(vec![
                 (CKA_CLASS, Value::Ulong(CKO_CERTIFICATE)),
@@ -340,7 +313,7 @@ impl<'a> Placer<'a> {
                 value.clone(),
             ]);
             self.made.push("certificate".into());
-            self.replaced.extend(before);
+            self.renewals.push(renewal);
         }
         self.first.get_or_insert((label, id));
         Ok(())
@@ -379,39 +352,44 @@ pub fn place(
             placer.public(half, label, id, if alone { &placing.attributes } else { &[] })?;
         }
     }
-    for item in items {
-        if let Kind::Certificate(der) = &item.kind {
-            placer.certificate(der, item.name.as_ref())?;
-        }
+    let certificates = items.iter().filter_map(|item| match &item.kind {
+        Kind::Certificate(der) => Some((&der[..], item.name.as_ref())),
+        _ => None,
+    });
+    let file: Vec<_> = certificates.clone().map(|(der, _)| der).collect();
+    for (der, name) in certificates {
+        placer.certificate(der, name, &file)?;
     }
-    let Placer { new, absent, made, present, beside, first, replaced, .. } = placer;
+    let Placer { new, absent, made, present, beside, first, renewals, .. } = placer;
     let (label, id) = first.unwrap_or_default();
-    let there = present.first().or(beside.first());
-    if let Some(there) = there.filter(|_| new.is_empty()) {
+    let dates = renewals.first().map(|renewal| renewal.dates.clone());
+    let mut placed = Placed { label, id, made, dates, ..Placed::default() };
+    let has_work = !new.is_empty() || renewals.iter().any(|renewal| renewal.activates_stored(session));
+    if let Some(there) = present.first().or(beside.first()).filter(|_| !has_work) {
         return match placing.skip_existing {
-            true => Ok(Placed { label: there.clone(), id, made, present: true }),
+            true => Ok(Placed { label: there.clone(), present: true, ..placed }),
             false => Err(there_already(there).into()),
         };
     }
-    if session.create(new, absent)?.is_none() {
+    if !new.is_empty() && session.create(new, absent)?.is_none() {
         // Another import brought some of it meanwhile. Then that is there already.
         return place(session, placing, items, fallback);
     }
     if let Some(there) = present.first() {
-        notice(format!("The key was there already, as {there}; only the rest is new."));
+        placed.notes.push(format!("The key was there already, as {there}; only the rest is new."));
     }
-    if !replaced.is_empty() {
-        let label = label_of(session, replaced[0]);
-        notice(match session.destroy(&*replaced) {
-            Ok(()) => format!(
-                "It takes the place of the certificate {label} that ends earlier (--beside keeps both)."
-            ),
-            Err(_) => format!(
-                "The certificate {label} that ends earlier is still there: who brought it or an officer may delete it."
-            ),
-        });
+    for renewal in &renewals {
+        placed.finished.extend(renewal.apply(session, &mut placed.notes)?);
     }
-    Ok(Placed { label, id, made, present: false })
+    // A finished rotation gives the certificate other names.
+    if let [der, ..] = file[..]
+        && alone
+        && !placed.finished.is_empty()
+        && let Some(key) = stored(session, CKO_CERTIFICATE, &[(CKA_VALUE, Value::Bytes(der.to_vec()))])?.pop()
+    {
+        (placed.label, placed.id) = (label_of(session, key), Seen { session, key }.bytes(CKA_ID));
+    }
+    Ok(placed)
 }
 
 /// What was found out about an unwrapped key while it was a session object, and what is still to be made.
