@@ -2,7 +2,8 @@
 //!
 //! All versions of a key carry CKA_STRONGROOM_SERIES, the CKA_UNIQUE_ID of the first version, and are numbered by
 //! CKA_STRONGROOM_VERSION. Programs find keys by label, by CKA_ID or by both. So both names go together to the version
-//! that takes the key's place, and to its certificate. The version before gets names of its own ([`rename`]).
+//! that takes the key's place, and to its certificate. The version before gets names of its own ([`rename`]). The
+//! exception is the CKA_ID of a secret key that is retired at once ([`retired_at_once`]).
 //!
 //! `token/objects/rotation.rs` makes and stores versions. A version that waits for its place has other names until then
 //! (`token/objects/certified_rotation.rs`).
@@ -92,6 +93,22 @@ pub fn retired(object: &Object) -> Object {
         rename(&mut old, number(object));
     }
     old
+}
+
+/// As [`retired`], for a rotation without a pending period. A secret key keeps its CKA_ID: programs store that beside
+/// their ciphertext, and without authentication another key would decrypt it to wrong plaintext, with no error.
+pub fn retired_at_once(object: &Object) -> Object {
+    let mut old = retired(object);
+    if object.class() == CKO_SECRET_KEY {
+        take_id(&mut old, object);
+    }
+    old
+}
+
+/// Whether two keys or certificates have the same CKA_PUBLIC_KEY_INFO.
+pub fn has_same_public_key(one: &Object, other: &Object) -> bool {
+    let info = one.bytes(CKA_PUBLIC_KEY_INFO);
+    !info.is_empty() && info == other.bytes(CKA_PUBLIC_KEY_INFO)
 }
 
 /// Takes from a copy of a key the uses that the key itself lost when it was replaced.

@@ -204,6 +204,11 @@ impl Token {
         let is_later = |one: &&Opened| version::number(one.key.object()) > version::number(key.object());
         let waits = |one: &&Opened| is_later(one) && !version::is_retired(one.key.object());
         match (begins, family.iter().rfind(waits)) {
+            // Nothing else ever activates a secret key's pending version, so success would hide that it is not rotated.
+            (Begins::Beside, Some(_)) if key.class() == CKO_SECRET_KEY => {
+                let why = "the key has a pending version already: `strongroom key rotate KEY --finish` activates it";
+                return Err(Error::ActionProhibited.because(why));
+            }
             (Begins::Beside, Some(next)) => return self.rotated(access, next),
             (Begins::Beside, None) => {}
             (Begins::InPlace, _) => {
@@ -228,6 +233,8 @@ impl Token {
         for step in &mut steps {
             step.new.set(CKA_STRONGROOM_VERSION, Value::Ulong(number));
             match begins {
+                // The old version keeps its CKA_ID: see `version::retired_at_once`.
+                Begins::InPlace if key.class() == CKO_SECRET_KEY => {}
                 Begins::InPlace => version::take_id(&mut step.new, key.object()),
                 Begins::Beside => {
                     replaced.clear();
@@ -321,11 +328,16 @@ pub(super) fn follow(
 }
 
 /// Writes what belongs to the old version `number` of a key as it is after the new version took its place.
-pub(super) fn replace(change: &mut Change<'_>, login: &Arc<Login>, old: &Opened, number: u64) -> Result<()> {
+pub(in crate::token) fn replace(
+    change: &mut Change<'_>,
+    login: &Arc<Login>,
+    old: &Opened,
+    number: u64,
+) -> Result<()> {
     let mut object = old.key.object().clone();
     match old.key.class() {
         CKO_CERTIFICATE => version::rename(&mut object, number),
-        _ => object = version::retired(&object),
+        _ => object = version::retired_at_once(&object),
     }
     rewrite(change, login, old, &object, &[])
 }
@@ -368,7 +380,7 @@ impl Step {
             shared = sharers(change, &old.header)?;
             let object = old.key.object();
             let next = match begins {
-                Begins::InPlace => version::retired(object),
+                Begins::InPlace => version::retired_at_once(object),
                 Begins::Beside => version::followed(object),
             };
             rewrite(change, login, old, &next, &[])?;

@@ -4,14 +4,14 @@ use super::attributes;
 use super::find::{find_one, the_one};
 use super::refusal::refused_to;
 use super::rotate::Rotate;
-use super::state::{read, shown, state, text};
+use super::state::{IN_USE, PENDING, read, shown, state, text};
 use super::versions::{Meant, Only};
 use crate::ask;
 use crate::output::{Answer, Failure, Outcome};
 use cryptoki_sys::*;
 use serde::Serialize;
 use serde_json::json;
-use strongroom::error::Error;
+use strongroom::error::{Error, printable};
 use strongroom::object::attribute::{
     AttributeType, CKA_STRONGROOM_MADE_AT, CKA_STRONGROOM_RETIRED, CKA_STRONGROOM_SUSPENDED,
     CKA_STRONGROOM_VERSION,
@@ -24,7 +24,8 @@ use strongroom::token::Handle;
 pub enum Command {
     /// Make a new version of a key of yours.
     ///
-    /// The new one, LABEL.next, is for the same users, and waits. Programs go on with the old one, by whichever name.
+    /// The new one, LABEL.next, is for the same users, and waits. Programs go on with the old one, by whichever name. For
+    /// a secret key that has such a pending version already, the command fails.
     ///
     /// The new one takes the place of the old one, and its names, when you bring a certificate for it into the token, or
     /// say --finish. The old one is LABEL.v1 from then on. It works until the end of the next day, and then only
@@ -130,27 +131,47 @@ struct Version {
     /// RFC 3339, UTC.
     made_at: String,
     id: String,
+    #[serde(skip)]
+    handle: Handle,
+    #[serde(skip)]
+    is_retired: bool,
+}
+
+impl Version {
+    /// The name by which a command finds this version.
+    fn name(&self) -> &str {
+        if self.label.is_empty() { &self.id } else { &self.label }
+    }
 }
 
 fn versions(session: &Session, key: &str) -> Outcome {
+    let rows = version_rows(session, the_one(session, key)?)?;
+    Ok(Answer::rows("versions", rows))
+}
+
+/// All versions of a key, the first one first.
+fn version_rows(session: &Session, key: Handle) -> Result<Vec<Version>, Failure> {
     let (mut rows, mut in_place) = (Vec::new(), false);
-    for version in session.versions(the_one(session, key)?)? {
+    for version in session.versions(key)? {
         let number = read(session, version, CKA_STRONGROOM_VERSION)?;
         // An earlier version is still in its place, so this one waits for that.
         let waits = in_place;
-        in_place |= read(session, version, CKA_STRONGROOM_RETIRED)? != Value::Bool(true);
+        let is_retired = read(session, version, CKA_STRONGROOM_RETIRED)? == Value::Bool(true);
+        in_place |= !is_retired;
         rows.push(Version {
+            handle: version,
+            is_retired,
             version: if let Value::Ulong(number) = number { number } else { 0 },
             label: text(session, version, CKA_LABEL)?,
             state: match state(session, version)? {
-                "in use" if waits => "waits",
+                IN_USE if waits => PENDING,
                 other => other,
             },
             made_at: text(session, version, CKA_STRONGROOM_MADE_AT)?,
             id: text(session, version, CKA_UNIQUE_ID)?,
         });
     }
-    Ok(Answer::rows("versions", rows))
+    Ok(rows)
 }
 
 fn suspend(session: &Session, key: &str, suspended: bool, only: Only) -> Outcome {
@@ -232,6 +253,9 @@ fn delete(session: &Session, key: &str, meant: &Meant, with_public: bool, yes: b
     if !yes {
         confirm(&meant.named(key))?;
     }
+    let (destroyed, left): (Vec<_>, Vec<_>) =
+        version_rows(session, meant.keys[0])?.into_iter().partition(|row| meant.keys.contains(&row.handle));
+    let is_public = read(session, meant.keys[0], CKA_CLASS)? == Value::Ulong(CKO_PUBLIC_KEY);
     let keys = [&meant.keys[..], &halves].concat();
     session.destroy(&*keys).map_err(|error| refused_to(session, meant.keys[0], error, key))?;
     let public = match halves.len() {
@@ -239,7 +263,32 @@ fn delete(session: &Session, key: &str, meant: &Meant, with_public: bool, yes: b
         1 => ", and its public key".to_owned(),
         more => format!(", and its {more} public keys"),
     };
-    let answer =
-        Answer::done(format!("{key} is deleted{public}."), json!({ "key": key, "objects": keys.len() }));
-    Ok(meant.with_versions(answer))
+    let data = json!({ "key": key, "objects": keys.len(), "destroyed": destroyed });
+    let mut answer = meant.with_labels(Answer::done(format!("{key} is deleted{public}."), data));
+    if !left.is_empty() || destroyed.iter().any(|row| row.version > 1 || row.is_retired) {
+        for Version { version, label, id, .. } in &destroyed {
+            answer = answer.and(format!("Destroyed version {version}: {} ({id}).", printable(label)));
+        }
+    }
+    if !left.is_empty() {
+        let names: Vec<_> = left.iter().map(Version::name).collect();
+        answer =
+            answer.and(format!("Its other versions stay as they are: {}.", printable(&names.join(", "))));
+    }
+    Ok(after_active_version(&destroyed, &left).filter(|_| !is_public).into_iter().fold(answer, Answer::and))
+}
+
+/// What becomes of a key whose active version was deleted alone.
+fn after_active_version(destroyed: &[Version], left: &[Version]) -> Option<String> {
+    let deleted = destroyed.iter().find(|row| !row.is_retired)?;
+    match left.iter().find(|row| !row.is_retired) {
+        Some(active) if active.version <= deleted.version => None,
+        Some(pending) => {
+            Some(format!("The pending version is active now, under the name {}.", printable(pending.name())))
+        }
+        None => Some(format!(
+            "The key has no active version now. `strongroom key rotate {}` creates one.",
+            printable(left.last()?.name())
+        )),
+    }
 }

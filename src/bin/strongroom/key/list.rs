@@ -1,19 +1,21 @@
 //! `key list`, and the row by which other commands describe a key.
 
 use super::find::CLASSES;
-use super::state::{STATE, day, state_of};
+use super::state::{IN_USE, PENDING, STATE, day, state_of};
 use super::{attributes, names};
 use crate::mechanism::key_types;
 use crate::output::{self, Answer, Failure, Outcome};
 use cryptoki_sys::*;
 use serde::Serialize;
+use std::collections::HashMap;
 use strongroom::error::Error;
 use strongroom::object::Value;
 use strongroom::object::attribute::{
-    AttributeType, CKA_STRONGROOM_GIVEN_BY, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_SHARED_WITH,
+    AttributeType, CKA_STRONGROOM_GIVEN_BY, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_RETIRED,
+    CKA_STRONGROOM_SERIES, CKA_STRONGROOM_SHARED_WITH, CKA_STRONGROOM_VERSION,
 };
 use strongroom::service::command::Session;
-use strongroom::token::Handle;
+use strongroom::token::{Answers, Handle};
 
 #[derive(Serialize)]
 pub struct Row {
@@ -33,7 +35,7 @@ pub struct Row {
 }
 
 /// The attributes that a [`Row`] is made of. The state's attributes begin at [`STATES`], and CKA_ID comes last.
-const DESCRIBED: [AttributeType; 12] = [
+const DESCRIBED: [AttributeType; 14] = [
     CKA_LABEL,
     CKA_CLASS,
     CKA_STRONGROOM_OWNER,
@@ -45,21 +47,76 @@ const DESCRIBED: [AttributeType; 12] = [
     STATE[3],
     CKA_KEY_TYPE,
     CKA_STRONGROOM_GIVEN_BY,
+    CKA_STRONGROOM_SERIES,
+    CKA_STRONGROOM_VERSION,
     CKA_ID,
 ];
 const STATES: usize = 5;
 const KEY_TYPE: usize = STATES + STATE.len();
 const GIVEN_BY: usize = KEY_TYPE + 1;
 
+/// One of the attributes in [`DESCRIBED`].
+fn value(values: &[Result<Value, Error>], kind: AttributeType) -> Option<&Value> {
+    values.get(DESCRIBED.iter().position(|described| *described == kind)?)?.as_ref().ok()
+}
+
+/// The series and the number of a version that is not retired.
+fn live_version(values: &[Result<Value, Error>]) -> Option<(&[u8], u64)> {
+    let Value::Ulong(number) = value(values, CKA_STRONGROOM_VERSION)? else { return None };
+    let series = value(values, CKA_STRONGROOM_SERIES)?.bytes().filter(|series| !series.is_empty());
+    let series = series.or_else(|| value(values, CKA_UNIQUE_ID)?.bytes())?;
+    (value(values, CKA_STRONGROOM_RETIRED) != Some(&Value::Bool(true))).then_some((series, *number))
+}
+
+/// The number of the active version of each series: the lowest one that is not retired.
+#[derive(Default)]
+struct ActiveVersions(HashMap<Vec<u8>, u64>);
+
+impl ActiveVersions {
+    /// For these keys. `is_complete`: all their versions are among them, so nothing has to be looked up.
+    fn of(session: &Session, keys: &[Answers], is_complete: bool) -> Result<ActiveVersions, Failure> {
+        let mut active = ActiveVersions::default();
+        let later_versions =
+            keys.iter().filter_map(|key| live_version(key)).filter(|(_, number)| *number > 1);
+        active.0.extend(later_versions.map(|(series, number)| (series.to_vec(), number)));
+        active.lower(keys);
+        if !is_complete {
+            for series in active.0.keys().cloned().collect::<Vec<_>>() {
+                // A first version from a backup that was made before its rotation is in no series.
+                for kind in [CKA_STRONGROOM_SERIES, CKA_UNIQUE_ID] {
+                    active.lower(
+                        &session.list([(kind, Value::Bytes(series.clone()))], DESCRIBED, usize::MAX)?.0,
+                    );
+                }
+            }
+        }
+        Ok(active)
+    }
+
+    fn lower(&mut self, keys: &[Answers]) {
+        for (series, number) in keys.iter().filter_map(|key| live_version(key)) {
+            if let Some(active) = self.0.get_mut(series) {
+                *active = number.min(*active);
+            }
+        }
+    }
+
+    fn is_pending(&self, values: &[Result<Value, Error>]) -> bool {
+        live_version(values)
+            .is_some_and(|(series, number)| self.0.get(series).is_some_and(|active| *active < number))
+    }
+}
+
 pub fn described(session: &Session, key: Handle) -> Result<Row, Failure> {
-    let mut row = row(&session.attributes(key, DESCRIBED)?, day(0));
+    let values = session.attributes(key, DESCRIBED)?;
+    let mut row = row(&values, day(0), &ActiveVersions::of(session, std::slice::from_ref(&values), false)?);
     if row.label.is_empty() {
         row.label = names::of_unlabelled(session, key)?;
     }
     Ok(row)
 }
 
-fn row(values: &[Result<Value, Error>], today: [u8; 8]) -> Row {
+fn row(values: &[Result<Value, Error>], today: [u8; 8], active: &ActiveVersions) -> Row {
     let text = |at: usize| match values.get(at) {
         Some(Ok(Value::Bytes(bytes))) => String::from_utf8_lossy(bytes).into_owned(),
         _ => String::new(),
@@ -76,7 +133,10 @@ fn row(values: &[Result<Value, Error>], today: [u8; 8]) -> Row {
         given_by: Some(text(GIVEN_BY)).filter(|giver| !giver.is_empty()),
         shared_with: text(3).lines().map(str::to_owned).collect(),
         id: text(4),
-        state: state_of(values.get(STATES..).unwrap_or_default(), today),
+        state: match state_of(values.get(STATES..).unwrap_or_default(), today) {
+            IN_USE if active.is_pending(values) => PENDING,
+            state => state,
+        },
     }
 }
 
@@ -124,7 +184,8 @@ pub fn list(session: &Session, filter: &[attributes::Assignment], most: usize) -
         Some(Ok(Value::Bytes(id))) => id.clone(),
         _ => Vec::new(),
     };
-    let rows = found.iter().map(|values| (row(values, today), id(values)));
+    let active = ActiveVersions::of(session, &found, filter.is_empty() && more == 0)?;
+    let rows = found.iter().map(|values| (row(values, today, &active), id(values)));
     let mut rows: Vec<_> = rows.filter(|(row, _)| !row.class.is_empty()).collect();
     name_unlabelled(session, &mut rows)?;
     if rows.iter().any(|(row, _)| row.given_by.is_some()) {

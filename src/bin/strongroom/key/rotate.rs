@@ -8,14 +8,16 @@ use super::find::the_one;
 use super::key_stores;
 use super::list::described;
 use super::refusal::refused;
-use super::state::{day, read, shown, text};
+use super::state::{day, read, shown, text, text_bytes};
 use crate::ask;
 use crate::output::{Answer, Failure, Outcome};
 use cryptoki_sys::*;
 use serde_json::json;
+use strongroom::audit::hex;
 use strongroom::error::Error;
 use strongroom::object::Value;
 use strongroom::object::attribute::{CKA_STRONGROOM_RETIRED, CKA_STRONGROOM_SUSPENDED};
+use strongroom::object::version::name_before;
 use strongroom::service::command::Session;
 use strongroom::token::{Handle, Rotated};
 
@@ -31,6 +33,8 @@ pub struct Rotate {
     #[arg(long)]
     finish: bool,
     /// Retire the old version at once, whatever certificate it has: for a stolen key.
+    ///
+    /// A secret key's CKA_ID stays with the old version, so that programs still decrypt by it.
     #[arg(long, conflicts_with = "finish")]
     retire_now: bool,
 }
@@ -44,7 +48,7 @@ impl Rotate {
                 "A newer version took the place of {}; nothing was changed.",
                 self.key
             ))
-            .next(format!("rotate the newest one: `strongroom key versions {}`.", self.key)));
+            .next(format!("rotate the active version: `strongroom key versions {}`.", self.key)));
         }
         if let Some(before) = session.predecessor(found)? {
             let (key, before) = (&self.key, text(session, before, CKA_LABEL)?);
@@ -64,6 +68,9 @@ impl Rotate {
                 .next(format!("`strongroom key rotate {}` makes one.", self.key)));
             }
             Some(_) if self.finish => Session::finish_rotation,
+            Some(next) if read(session, found, CKA_CLASS)? == Value::Ulong(CKO_SECRET_KEY) => {
+                return Err(self.already_pending(&described(session, next)?.label));
+            }
             // Also if the token has a certificate for it: any user can make one.
             Some(_) => Session::prepare_rotation,
             None if self.keeps_its_place(session, found)? => Session::prepare_rotation,
@@ -71,6 +78,15 @@ impl Rotate {
         };
         let rotated = rotate(session, found).map_err(|error| self.failure(error))?;
         rotation_answer(session, found, &rotated)
+    }
+
+    /// The failure for a secret key with a pending version. A timer that repeats the command must notice that it rotates
+    /// nothing.
+    fn already_pending(&self, pending: &str) -> Failure {
+        let key = &self.key;
+        Failure::new(format!("{key} has a pending version already, {pending}; nothing was changed.")).next(format!(
+            "`strongroom key rotate {key} --finish` activates it. A script that rotates in one step uses --retire-now."
+        ))
     }
 
     /// Whether the new version has to wait. If the token has no certificate for a key that signs, the person at the
@@ -118,6 +134,21 @@ fn is_relieved(session: &Session, key: Handle) -> Result<bool, Failure> {
     Ok(session.attributes(key, uses)?.contains(&Ok(Value::Bool(true))))
 }
 
+/// Says which version has which CKA_ID. Each version is given by its label and its CKA_ID.
+fn id_locations((label, id): (&str, &[u8]), (old, old_id): (&str, &[u8]), is_pair: bool) -> String {
+    let has = |id: &[u8]| if id.is_empty() { "no CKA_ID".to_owned() } else { format!("CKA_ID {}", hex(id)) };
+    let locations = format!("{label} has {}, and {old} has {}.", has(id), has(old_id));
+    let has_moved = name_before(old_id) == Some(id);
+    match has_moved {
+        _ if is_pair || old_id.is_empty() => locations,
+        true => locations + " The key's CKA_ID now finds the new version, which does not decrypt older data.",
+        false => {
+            locations
+                + " The key's CKA_ID stays with the old version: programs that encrypt by it need the new one."
+        }
+    }
+}
+
 fn rotation_answer(session: &Session, before: Handle, rotated: &Rotated) -> Outcome {
     let (label, old) = (described(session, rotated.key)?.label, described(session, before)?.label);
     let version = rotated.version;
@@ -126,7 +157,7 @@ fn rotation_answer(session: &Session, before: Handle, rotated: &Rotated) -> Outc
     let sentence = match waits {
         true if is_pair && session.is_certified(rotated.key)? => format!(
             "{label} is version {version} of {old}. It waits, and {old} works as before.\nThe token has a certificate for \
-             it, which another user may have brought: `strongroom certificate list`. If that is the right one, \
+             it, which another user brought, or which was not valid then: `strongroom certificate list`. If that is the right one, \
              `strongroom key rotate {old} --finish` puts both in their place."
         ),
         true if is_pair => format!(
@@ -144,16 +175,22 @@ fn rotation_answer(session: &Session, before: Handle, rotated: &Rotated) -> Outc
                 }
                 _ => "makes nothing new".to_owned(),
             };
-            format!(
-                "{label} is version {version} now, with all names of the one before. That is {old}, and {last}."
-            )
+            format!("{label} is version {version} now. The one before is {old}, and {last}.")
         }
     };
     let id = text(session, rotated.key, CKA_UNIQUE_ID)?;
+    let (key_id, old_key_id) =
+        (text_bytes(session, rotated.key, CKA_ID)?, text_bytes(session, before, CKA_ID)?);
     let mut answer = Answer::done(
         sentence,
-        json!({ "key": label, "version": version, "id": id, "old": old, "waits": waits }),
+        json!({
+            "key": label, "version": version, "id": id, "old": old, "waits": waits,
+            "key_id": hex(&key_id), "old_key_id": hex(&old_key_id),
+        }),
     );
+    if !waits {
+        answer = answer.and(id_locations((&label, &key_id), (&old, &old_key_id), is_pair));
+    }
     if is(session, rotated.key, CKA_STRONGROOM_SUSPENDED)? {
         answer = answer.and(format!("It is suspended, as the key was: `strongroom key resume {label}`."));
     }

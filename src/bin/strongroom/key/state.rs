@@ -32,6 +32,11 @@ pub fn day(days: u32) -> [u8; 8] {
 pub const STATE: [AttributeType; 4] =
     [CKA_STRONGROOM_SUSPENDED, CKA_STRONGROOM_RETIRED, CKA_START_DATE, CKA_END_DATE];
 
+/// The state of a key that nothing restricts today.
+pub const IN_USE: &str = "in use";
+/// Shown in place of [`IN_USE`] for a pending version. Scripts read this value.
+pub const PENDING: &str = "waits";
+
 pub fn state(session: &Session, key: Handle) -> Result<&'static str, Failure> {
     Ok(state_of(&session.attributes(key, STATE)?, day(0)))
 }
@@ -48,7 +53,7 @@ pub fn state_of(values: &[Result<Value, Error>], today: [u8; 8]) -> &'static str
         (Some(first), _) if first > today => "not yet valid",
         _ if is(1) => "replaced",
         (_, Some(last)) if last < today => "expired",
-        _ => "in use",
+        _ => IN_USE,
     }
 }
 

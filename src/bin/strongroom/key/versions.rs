@@ -57,10 +57,14 @@ impl Meant {
         [&[key.to_owned()], &self.labels[1..]].concat().join(", ")
     }
 
+    /// Adds the labels of the meant versions to an answer's JSON.
+    pub fn with_labels(&self, answer: Answer) -> Answer {
+        answer.with("versions", self.labels.iter().cloned().map(Value::String).collect())
+    }
+
     /// Adds to an answer what it means for the other versions.
     pub fn with_versions(&self, answer: Answer) -> Answer {
-        let labels = self.labels.iter().cloned().map(Value::String).collect();
-        let answer = answer.with("versions", Value::Array(labels));
+        let answer = self.with_labels(answer);
         match (&self.labels[1..], &self.left[..]) {
             ([], []) => answer,
             ([], left) => answer.and(format!("Its other versions stay as they are: {}.", left.join(", "))),
