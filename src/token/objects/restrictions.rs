@@ -151,6 +151,16 @@ pub fn join(change: &mut Change<'_>, other: &RecordRow) -> Result<bool> {
     Ok(true)
 }
 
+/// The version that the last rotation made active, if one is recorded. `series`: the id of the key's first version.
+pub fn active_version(records: &impl ReadRecords, series: Id) -> Result<Option<Id>> {
+    Ok(Said::load(records, place(series))?.and_then(|(_, said)| said.restrictions.in_place()).map(Id))
+}
+
+/// The ids of the first versions of all keys that have restrictions.
+pub fn recorded_series(records: &impl ReadRecords) -> Result<Vec<Id>> {
+    rows(records)?.iter().map(|row| Ok(Said::open(records, &row.record)?.series)).collect()
+}
+
 /// All restrictions in a file.
 pub fn rows(records: &impl ReadRecords) -> Result<Vec<RecordRow>> {
     let headers = records.find(Kind::Object, &[NOBODY], &[])?;

@@ -7,6 +7,10 @@
 //! A new version that has to wait for a certificate is made here, too; `certified_rotation.rs` says how it takes the
 //! old one's place.
 
+mod pairing;
+mod pending;
+pub(in crate::token) mod undecrypted;
+
 use crate::audit::{Event, Note, time};
 use crate::config::Allowed;
 use crate::crypto::{Hash, random};

@@ -1,4 +1,4 @@
-//! Certificates that have expired, or soon will: programs go on showing them.
+//! Certificates that have expired or soon will, and certificates that programs pair with the wrong key.
 
 use super::Finding;
 use crate::certificate::last_day;
@@ -13,7 +13,34 @@ use x509_parser::parse_x509_certificate;
 /// How many certificates a finding names.
 const MOST: usize = 10;
 
-pub fn expiring(check: String, token: &Token, now: SystemTime) -> Option<Finding> {
+/// All findings about certificates.
+pub fn expiring(check: String, token: &Token, now: SystemTime) -> impl Iterator<Item = Finding> {
+    let mismatched = mismatched(format!("{check} and keys"), token);
+    near_expiry(check, token, now).into_iter().chain(mismatched)
+}
+
+/// Sorted names for a finding; those beyond [`MOST`] are counted.
+pub fn abridged(mut names: Vec<String>) -> String {
+    let more = names.len().saturating_sub(MOST);
+    names.sort();
+    names.truncate(MOST);
+    names.extend((more > 0).then(|| format!("{more} more")));
+    names.join(", ")
+}
+
+fn mismatched(check: String, token: &Token) -> Option<Finding> {
+    let names = token.mismatched_certificates().ok()?.into_iter().map(|certificate| {
+        let shared = if certificate.shared == CKA_ID { "CKA_ID" } else { "label" };
+        format!("{} ({}, by {shared})", certificate.label, certificate.id)
+    });
+    let names = abridged(names.collect());
+    let found = format!("certificates that programs pair with a key that they do not match: {names}");
+    let next = "Import the key's own certificate, or on a clone replicate the key again. `strongroom certificate delete \
+                ID` deletes the wrong one.";
+    (!names.is_empty()).then(|| Finding::look(check, found, next))
+}
+
+fn near_expiry(check: String, token: &Token, now: SystemTime) -> Option<Finding> {
     let nobody = Access { login: None, write: false, session: 0 };
     let template = vec![(CKA_CLASS, Value::Ulong(CKO_CERTIFICATE))];
     let found = token.list(nobody, &template, &[CKA_LABEL, CKA_VALUE], (Id::NONE, usize::MAX)).ok()?;
@@ -32,13 +59,8 @@ pub fn expiring(check: String, token: &Token, now: SystemTime) -> Option<Finding
             _ => {}
         }
     }
-    let listed = [(EXPIRED, ended), (EXPIRES_SOON, ending)].map(|(state, mut names)| {
-        let more = names.len().saturating_sub(MOST);
-        names.sort();
-        names.truncate(MOST);
-        names.extend((more > 0).then(|| format!("{more} more")));
-        (!names.is_empty()).then(|| format!("{state}: {}", names.join(", ")))
-    });
+    let listed = [(EXPIRED, ended), (EXPIRES_SOON, ending)]
+        .map(|(state, names)| (!names.is_empty()).then(|| format!("{state}: {}", abridged(names))));
     let found = listed.into_iter().flatten().collect::<Vec<_>>().join("; ");
     let next = "Renew those in use (`strongroom certificate request`), and take out what has expired (`strongroom \
                 certificate delete`): programs may find it first.";

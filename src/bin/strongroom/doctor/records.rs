@@ -2,10 +2,12 @@
 //! and whether there is a recent, undamaged backup.
 
 use super::Finding;
+use super::certificates::abridged;
 use crate::backup::folder_of;
 use crate::progress::Progress;
 use cryptoki_sys::*;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
+use strongroom::audit::time;
 use strongroom::error::Error;
 use strongroom::object::Value;
 use strongroom::token::{Access, Token};
@@ -29,8 +31,32 @@ pub fn records(check: String, token: &Token) -> Finding {
     }
 }
 
+/// All findings about keys.
+pub fn open_keys(check: String, token: &Token) -> impl Iterator<Item = Finding> {
+    let pending = long_pending(format!("{check} in rotation"), token, SystemTime::now());
+    usable_without_login(check, token).into_iter().chain(pending)
+}
+
+/// Versions that have been pending for more than a week: their rotation was probably forgotten.
+fn long_pending(check: String, token: &Token, now: SystemTime) -> Option<Finding> {
+    const WEEK: Duration = Duration::from_secs(7 * 86_400);
+    let week_ago = time(now.checked_sub(WEEK)?);
+    let mut pending = token.pending_versions().ok()?;
+    pending.retain(|version| version.since.as_ref().is_none_or(|since| *since < week_ago));
+    let names = pending.iter().map(|version| {
+        let since = version.since.as_deref().and_then(|since| since.get(..10));
+        let since = since.unwrap_or("before the audit log begins");
+        let name = format!("{} {}", version.label, version.id);
+        format!("{} ({}'s, since {since})", name.trim_start(), version.owner)
+    });
+    let found = format!("pending for more than a week: {}", abridged(names.collect()));
+    let next = "The owner's `strongroom key versions ID` names the key. `strongroom key rotate KEY --finish` activates \
+                the version; `strongroom key delete ID` cancels the rotation.";
+    (!pending.is_empty()).then(|| Finding::look(check, found, next))
+}
+
 /// Keys that anybody can use without a login. pkcs11-tool makes such keys unless --private is given.
-pub fn open_keys(check: String, token: &Token) -> Option<Finding> {
+fn usable_without_login(check: String, token: &Token) -> Option<Finding> {
     let nobody = Access { login: None, write: false, session: 0 };
     let of_class =
         |class| token.find(nobody, &vec![(CKA_CLASS, Value::Ulong(class))]).map_or(0, |found| found.len());
