@@ -103,7 +103,7 @@ pub enum Command {
     },
     /// Copy a key to a clone of this token, a cluster that was made as a copy of this one.
     ///
-    /// All versions go with it, and the other half if it has the same label.
+    /// All versions go with it, with their public keys and certificates.
     ///
     /// Its owner does, or an officer, who names it by its id. The owner and those it is shared with must be there.
     #[cfg(unix)]

@@ -6,5 +6,5 @@ pub(in crate::token) mod history;
 pub mod majority;
 pub mod members;
 pub mod reconciliation;
-mod replicate;
+pub mod replicate;
 pub mod sync;

@@ -7,6 +7,10 @@
 //! encrypted for these. `store::merge` decides which of two versions stays, as between hosts: nothing newer is
 //! overwritten. What was destroyed in another cluster stays destroyed; a token alone does not remember it.
 
+mod belongings;
+
+pub use belongings::{Belonging, BelongingOutcome};
+
 use crate::audit::{Event, Note};
 use crate::config::ResetPolicy;
 use crate::crypto::Secret;
@@ -16,6 +20,7 @@ use crate::store::{BodyKey, Change, Id, Kind, ReadRecords, RecordRow, Store, rea
 use crate::token::cluster::history::{distrusted, rotated};
 use crate::token::foreign_records::{ForeignRecords, Origin, Taken, not_wanted};
 use crate::token::objects::restrictions;
+use crate::token::objects::rotation::undecrypted::series_of;
 use crate::token::policy::Operation;
 use crate::token::records::host;
 use crate::token::records::login::{open_data_key, still_good};
@@ -95,8 +100,7 @@ impl Token {
         let row = row.ok_or_else(|| no_object(id))?;
         let owner = row.record.header.owner;
         let is_first = |first: &Id| store.row_has_term(&row, owner, &series_term(*first));
-        let present = store.ids(Kind::Object, &[owner], &[])?.into_iter().find(is_first);
-        let first = match present {
+        let first = match series_of(&store, &row)? {
             Some(first) => first,
             None => rotated(&store)?.into_iter().find(is_first).unwrap_or(id),
         };

@@ -4,11 +4,14 @@ use super::find::{CLASSES, called};
 use crate::context::{Context, Person};
 use crate::output::{Answer, Failure, Outcome};
 use crate::replicate::{To, at, refused};
-use cryptoki_sys::{CKA_LABEL, CKA_UNIQUE_ID};
+use cryptoki_sys::{CKA_LABEL, CKA_UNIQUE_ID, CKO_CERTIFICATE};
 use serde_json::json;
+use strongroom::error::printable;
 use strongroom::object::Value;
 use strongroom::object::attribute::CKA_STRONGROOM_RETIRED;
+use strongroom::store::Id;
 use strongroom::token::backup::id_of;
+use strongroom::token::cluster::replicate::{Belonging, BelongingOutcome};
 use strongroom::token::{Handle, Role, Taken};
 
 /// Where a key goes, and how much of it.
@@ -24,6 +27,7 @@ pub struct KeyTo {
 /// What is copied, each with the label by which the answer names it.
 struct Copies {
     handles: Vec<Handle>,
+    ids: Vec<Id>,
     labels: Vec<String>,
 }
 
@@ -50,13 +54,15 @@ fn copies(context: &mut Context, person: &Person, key: &str, only: bool) -> Resu
             false => handles.extend(token.versions(person.access(), found)?),
         }
     }
-    let mut labels = Vec::new();
+    let (mut ids, mut labels) = (Vec::new(), Vec::new());
     for handle in &handles {
         let values = token.attributes(person.access(), *handle, &[CKA_LABEL, CKA_UNIQUE_ID])?;
+        let id = values.last().and_then(|id| Id::named(id.as_ref().ok()?.bytes()?));
+        ids.push(id.unwrap_or_default());
         let texts = values.iter().flatten().filter_map(Value::bytes).find(|text| !text.is_empty());
         labels.push(String::from_utf8_lossy(texts.unwrap_or_default()).into_owned());
     }
-    Ok(Copies { handles, labels })
+    Ok(Copies { handles, ids, labels })
 }
 
 /// Each name once, as the beginning of a sentence with the verb for one or for many.
@@ -82,22 +88,31 @@ pub fn key(context: &mut Context, key: &str, KeyTo { to, only }: &KeyTo) -> Outc
     let there = to.log_in(&other, &person)?;
     let failed = refused(key);
     let by_id = id_of(key).filter(|_| person.login.role == Role::Officer);
-    let (results, labels) = if let Some(id) = by_id {
+    let (results, ids, labels) = if let Some(id) = by_id {
         let ids = match only {
             true => vec![id],
             false => token.versions_of_record(person.access(), id).map_err(&failed)?,
         };
         let done = token.replicate_records(person.access(), &ids, &other, at(&there)).map_err(&failed)?;
-        (done, ids.iter().map(ToString::to_string).collect())
+        let labels = ids.iter().map(ToString::to_string).collect();
+        (done, ids, labels)
     } else {
-        let Copies { handles, labels } = copies(context, &person, key, *only)?;
+        let Copies { handles, ids, labels } = copies(context, &person, key, *only)?;
         if handles.is_empty() {
             return Err(Failure::new(format!("There is no key {key} that you can see."))
                 .next("`strongroom key list` shows yours; an officer names a key by its id."));
         }
-        (token.replicate(person.access(), &handles, &other, at(&there)).map_err(&failed)?, labels)
+        (token.replicate(person.access(), &handles, &other, at(&there)).map_err(&failed)?, ids, labels)
     };
+    let is_there = |(_, result): &(Id, &Taken)| matches!(result, Taken::Done | Taken::Same);
+    let replicated: Vec<Id> = ids.into_iter().zip(&results).filter(is_there).map(|(id, _)| id).collect();
+    let belongings = token.replicate_belongings(person.access(), &replicated, &other, at(&there));
     other.close();
+    let belongings = belongings.map_err(|error| {
+        Failure::new(format!("{key} is there, but not all of its public keys and certificates."))
+            .because(format!("{} ({})", error.cause(), error.name()))
+            .next("run the command again.")
+    })?;
     let of = |wanted: Taken| {
         let all = labels.iter().zip(&results);
         all.filter(|(_, result)| **result == wanted).map(|(label, _)| label).collect::<Vec<_>>()
@@ -117,6 +132,42 @@ pub fn key(context: &mut Context, key: &str, KeyTo { to, only }: &KeyTo) -> Outc
     }
     let data = json!({
         "key": key, "replicated": done.len(), "same": same.len(), "newer": stays.len(), "versions": labels,
+        "related": belongings.iter().map(belonging_json).collect::<Vec<_>>(),
     });
-    Ok(Answer::done(sentence, data))
+    Ok(belongings.iter().filter_map(belonging_sentence).fold(Answer::done(sentence, data), Answer::and))
+}
+
+fn class_name(belonging: &Belonging) -> &'static str {
+    if belonging.class == CKO_CERTIFICATE { "certificate" } else { "public key" }
+}
+
+fn belonging_json(belonging: &Belonging) -> serde_json::Value {
+    let outcome = match belonging.outcome {
+        BelongingOutcome::Copied => "replicated",
+        BelongingOutcome::Unchanged => "same",
+        BelongingOutcome::NewerAtClone => "newer",
+        BelongingOutcome::Refused => "refused",
+        BelongingOutcome::Replaced => "deleted",
+        BelongingOutcome::Renamed => "renamed",
+    };
+    let Belonging { id, label, .. } = belonging;
+    json!({ "class": class_name(belonging), "label": label, "id": id.to_string(), "outcome": outcome })
+}
+
+fn belonging_sentence(belonging: &Belonging) -> Option<String> {
+    let object = format!("{} {}", class_name(belonging), printable(&belonging.label));
+    Some(match belonging.outcome {
+        BelongingOutcome::Copied => format!("Copied the {object}."),
+        BelongingOutcome::Unchanged => return None,
+        BelongingOutcome::NewerAtClone => format!("Did not copy the {object}: the clone changed it later."),
+        BelongingOutcome::Refused => format!(
+            "Did not copy the {object}: it is another user's, who must exist at the clone. An officer can \
+             replicate it by its id, {}.",
+            belonging.id
+        ),
+        BelongingOutcome::Replaced => format!("Deleted the clone's {object}, which was renewed."),
+        BelongingOutcome::Renamed => {
+            format!("Renamed the clone's {object}, which belongs to a retired version.")
+        }
+    })
 }
