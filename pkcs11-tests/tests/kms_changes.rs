@@ -138,6 +138,57 @@ fn rotated_keys_open_what_they_encrypted() {
     versions.iter().for_each(|encrypted| opens(&mut proxy.connect(), store, encrypted));
 }
 
+/// Bob's rotation leaves a pending version, because he does not see the key store that lists his key.
+#[test]
+fn a_pending_version_encrypts_nothing() {
+    let house = KeyStore::new();
+    let bob = |line: &str| house.vault.said(&line.split(' ').chain(["--user", "bob"]).collect::<Vec<_>>());
+    bob("key create bobs --type AES-256 --share-with user");
+    house.vault.said(&["kms", "remove-key", "pay", "orders"]);
+    bob("key rotate bobs");
+    // Only the active version decides whether KMS can use the key.
+    bob("key suspend bobs.next");
+    house.vault.said(&["kms", "add-key", "pay", "orders", "--key", "bobs"]);
+    bob("key resume bobs.next");
+    let proxy = house.serve();
+    let mut kms = proxy.connect();
+    let encryption = house.pay.encrypt("orders", b"a data key", None);
+    let encrypted = kms.ask(&encryption).fine();
+    assert_eq!(encrypted.get("ciphertextMetadata"), None, "version 1");
+    bob("key unshare bobs user --only");
+    assert_eq!(until(&mut kms, &encryption, 400), "InvalidStateException");
+    assert_eq!(kms.ask(&house.pay.metadata("orders")).fine()["keyStatus"], "DISABLED");
+    bob("key share bobs user");
+    bob("key delete bobs.next --yes");
+    until(&mut kms, &encryption, 200);
+    opens(&mut kms, &house.pay, &encrypted);
+    bob("key rotate bobs");
+    bob("key rotate bobs --finish");
+    soon("version 2", || kms.ask(&encryption).fine().get("ciphertextMetadata").map(drop));
+    opens(&mut kms, &house.pay, &encrypted);
+}
+
+/// Earlier builds encrypted under the newest version, even a pending one.
+#[test]
+fn a_pending_version_decrypts() {
+    let house = KeyStore::new();
+    let vault = &house.vault;
+    vault.said(&["kms", "remove-key", "pay", "orders"]);
+    vault.said(&["key", "rotate", "orders"]);
+    vault.said(&["kms", "add-key", "pay", "orders", "--key", "orders"]);
+    // Version 2 encrypts while it is active, and then the token's files go back to when it was pending.
+    vault.plays("mkdir pending && cp token.db* pending");
+    vault.said(&["key", "rotate", "orders", "--finish"]);
+    let proxy = house.serve();
+    let encrypted = proxy.connect().ask(&house.pay.encrypt("orders", b"a data key", None)).fine();
+    assert_eq!(bytes(&encrypted["ciphertextMetadata"]), 2_u32.to_be_bytes());
+    proxy.end();
+    vault.plays("rm token.db* && cp pending/* .");
+    assert_eq!(vault.json(&["key", "info", "orders.next"])["state"], "waits");
+    let proxy = house.serve();
+    opens(&mut proxy.connect(), &house.pay, &encrypted);
+}
+
 /// The backup is from before the first rotation, when the key was not known to have versions.
 #[test]
 fn a_first_version_from_a_backup_decrypts() {

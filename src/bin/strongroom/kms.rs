@@ -212,11 +212,12 @@ fn rotate(context: &mut Context, name: &str, out: &Option<PathBuf>, end_old: boo
 
 /// Why KMS cannot use this key, or could not be its only user, and what to do about it.
 fn misfit(view: &View, key: Handle, name: &str) -> Result<Option<(&'static str, String)>, Failure> {
-    let attributes = |kinds: &[u64]| {
-        // KMS encrypts with the newest version.
-        let newest = view.token.versions(view.access(), key)?.last().copied().unwrap_or(key);
-        view.token.attributes(view.access(), newest, kinds)
+    let versions = view.token.versions(view.access(), key)?;
+    let Some(active) = view.encrypting_version(versions.into_iter().rev())? else {
+        let next = "ask its owner to share the active version, or to finish the rotation.";
+        return Ok(Some(("it is a pending version", next.into())));
     };
+    let attributes = |kinds: &[u64]| view.token.attributes(view.access(), active, kinds);
     let kinds = [
         CKA_KEY_TYPE,
         CKA_VALUE_LEN,

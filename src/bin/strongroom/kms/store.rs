@@ -15,7 +15,7 @@ use std::sync::Arc;
 use strongroom::error::{Error, Result};
 use strongroom::mechanism::{self, Params};
 use strongroom::object::attribute::{
-    CKA_STRONGROOM_AUDIT_USE, CKA_STRONGROOM_SERIES, CKA_STRONGROOM_VERSION,
+    CKA_STRONGROOM_AUDIT_USE, CKA_STRONGROOM_RETIRED, CKA_STRONGROOM_SERIES, CKA_STRONGROOM_VERSION,
 };
 use strongroom::object::{Template, Value};
 use strongroom::session::Library;
@@ -35,8 +35,10 @@ pub struct Store {
 /// A key in a store's list.
 #[derive(Debug, PartialEq, Eq)]
 pub struct ListedKey {
-    /// Version and handle, newest first.
+    /// Version and handle, newest first. All of them decrypt, also a pending one: earlier builds encrypted under it.
     pub versions: Vec<(u32, Handle)>,
+    /// The version that encrypts: see [`View::encrypting_version`].
+    pub active: Option<(u32, Handle)>,
     /// A version has CKA_STRONGROOM_AUDIT_USE: each use costs a durable write.
     pub is_audited: bool,
 }
@@ -182,7 +184,7 @@ impl View {
         // The first version is in no series before its first rotation, nor when it comes back from a backup of that time.
         let alone = self.find(CKO_SECRET_KEY, &[text(CKA_UNIQUE_ID, &first)])?;
         found.extend(alone.into_iter().filter(|first| !found.contains(first)).collect::<Vec<_>>());
-        let mut key = ListedKey { versions: Vec::new(), is_audited: false };
+        let mut key = ListedKey { versions: Vec::new(), active: None, is_audited: false };
         for handle in found {
             let values = self.attributes(handle, &[CKA_STRONGROOM_VERSION, CKA_STRONGROOM_AUDIT_USE])?;
             if let Some(Ok(Value::Ulong(version))) = values.first() {
@@ -191,7 +193,24 @@ impl View {
             key.is_audited |= values.get(1) == Some(&Ok(Value::Bool(true)));
         }
         key.versions.sort_by(|one, other| other.cmp(one));
+        let active = self.encrypting_version(key.versions.iter().map(|(_, handle)| *handle))?;
+        key.active = key.versions.iter().copied().find(|(_, handle)| Some(*handle) == active);
         Ok(Some(key))
+    }
+
+    /// The active one of a key's versions, which are given newest first. Without one, the newest retired version, whose
+    /// attributes decide what it still does. Never a pending version: deleting it cancels the rotation, and would lose
+    /// what it encrypted.
+    pub fn encrypting_version(&self, versions: impl Iterator<Item = Handle>) -> Result<Option<Handle>> {
+        let mut newest_retired = None;
+        for version in versions {
+            if self.attributes(version, &[CKA_STRONGROOM_RETIRED])?.contains(&Ok(Value::Bool(true))) {
+                newest_retired.get_or_insert(version);
+            } else if !self.token.is_pending(self.access(), version)? {
+                return Ok(Some(version));
+            }
+        }
+        Ok(newest_retired)
     }
 
     /// Adds a key to a store's list, and returns its id.

@@ -25,6 +25,7 @@ const UNKNOWN: Refusal = Kind::KeyNotFound.because("this key store has no such k
 const DELETED: Refusal = Kind::KeyNotFound.because("the key is deleted");
 const NO_VERSION: Refusal = Kind::InvalidCiphertext.because("the key has no such version");
 const FOREIGN: Refusal = Kind::InvalidCiphertext.because("ciphertextMetadata is not this proxy's");
+const ONLY_PENDING: Refusal = Kind::InvalidState.because("this user has only a pending version of the key");
 const NO_GCM: Refusal = Kind::InvalidKeyUsage.because("the key's CKA_ALLOWED_MECHANISMS lack AES-GCM");
 
 /// A key of a store, as a request names it.
@@ -120,7 +121,8 @@ impl<'a> Asked<'a> {
         let asked = Asked::find(account, store, key_id)?;
         let done = work(&asked);
         let is_outdated = |refusal: &Refusal| {
-            refusal.kind == Kind::InvalidKeyUsage || [DELETED, NO_VERSION, LOGGED_OUT].contains(refusal)
+            refusal.kind == Kind::InvalidKeyUsage
+                || [DELETED, NO_VERSION, ONLY_PENDING, LOGGED_OUT].contains(refusal)
         };
         if !done.as_ref().is_err_and(is_outdated) {
             return done;
@@ -166,7 +168,7 @@ impl<'a> Asked<'a> {
     }
 
     pub fn encrypt(&self, request: &Encryption) -> std::result::Result<Encrypted, Refusal> {
-        let (version, key) = self.key.versions[0];
+        let (version, key) = self.key.active.ok_or(ONLY_PENDING)?;
         let (library, metadata) = (self.account.library(), metadata_of(version));
         let aad = request.aad.as_deref().unwrap_or_default();
         let framed = framed(aad, aad.len(), &metadata);
@@ -245,7 +247,7 @@ impl<'a> Asked<'a> {
             (CKA_UNWRAP, "UNWRAP"),
             (CKA_DERIVE, "DERIVE"),
         ];
-        let (_, key) = self.key.versions[0];
+        let (_, key) = self.key.active.unwrap_or(self.key.versions[0]);
         let described = || {
             let uses = self.attributes(key, &USES.map(|(kind, _)| kind))?;
             let state = self.attributes(key, &state::STATE)?;
@@ -261,7 +263,7 @@ impl<'a> Asked<'a> {
             })
             .map(|((_, name), _)| *name)
             .collect();
-        let status = if state == "in use" { "ENABLED" } else { "DISABLED" };
+        let status = if state == "in use" && self.key.active.is_some() { "ENABLED" } else { "DISABLED" };
         Ok(json!({ "keySpec": "AES_256", "keyUsage": uses, "keyStatus": status }))
     }
 }
