@@ -2,6 +2,7 @@
 
 mod vault;
 
+use pkcs11_tests::service::Service;
 use vault::Vault;
 
 fn text(bytes: Vec<u8>) -> String {
@@ -46,9 +47,11 @@ fn a_renewed_certificate_takes_the_place_of_the_old_one() {
     let second = certificates(&vault);
     assert_eq!((first.len(), second.len()), (1, 1));
     assert!(second[0].0 == "www" && second[0].1 > first[0].1, "{second:?}");
-    // One that ends earlier replaces nothing, and `--beside` neither.
-    vault.said(&["certificate", "import", "early.crt", "--label", "www"]);
-    assert_eq!(certificates(&vault).len(), 2);
+    // A reissue that ends earlier is a renewal, too. `--beside` replaces nothing.
+    vault.said(&["certificate", "import", "early.crt"]);
+    let reissued = certificates(&vault);
+    assert!(reissued.len() == 1 && reissued[0].0 == "www" && reissued[0].1 < first[0].1, "{reissued:?}");
+    vault.said(&["certificate", "import", "second.crt", "--label", "www", "--beside"]);
     vault.said(&["certificate", "import", "third.crt", "--label", "www", "--beside"]);
     assert_eq!(certificates(&vault).len(), 3);
     // Programs take the first one that they find: that is good longest.
@@ -120,4 +123,233 @@ fn the_certificate_of_another_user_finishes_no_rotation() {
     let said = vault.said(&["key", "rotate", "web"]);
     assert!(said.contains("another user") && said.contains("key rotate web --finish"), "{said}");
     assert_eq!(vault.json(&["key", "rotate", "web", "--finish"])["waits"], false);
+}
+
+/// Shell functions. `issue KEY FILE [SHIFT] [CA]` issues a certificate for 90 days, with the clock shifted. `later SHIFT
+/// WORDS` runs the command with the clock shifted. `clone` makes a clone, and `far` runs the command there.
+const SHELL: &str = r#"
+    export STRONGROOM_BACKUP_PASSPHRASE=a-long-passphrase STRONGROOM_DESTINATION_PIN=battery-staple
+    issue() {
+        rm -f request; strongroom certificate request $1 --subject CN=web --out request >/dev/null
+        faketime -f ${3:-+0d} openssl x509 -req -in request -CA ${4:-root}.crt -CAkey root.key -days 90 -out $2
+    }
+    later() { faketime -f $1 strongroom "${@:2}"; }
+    far() { strongroom --config far/strongroom.toml "$@"; }
+    clone() {
+        strongroom backup create --out backup; mkdir far; cp strongroom.toml far; far backup restore backup
+    }
+    replicate() { strongroom key replicate "$@" --to-config far/strongroom.toml; }
+"#;
+
+/// Standard output and standard error of shell commands that succeed.
+fn play(vault: &Vault, commands: &str) -> String {
+    vault.plays(&format!("{SHELL}\n{{ {commands}\n}} 2>&1"))
+}
+
+fn labels(vault: &Vault) -> Vec<String> {
+    certificates(vault).into_iter().map(|(label, _)| label).collect()
+}
+
+/// Fails unless the one certificate `web` is the one in this file. `tool`: `strongroom` or `far`.
+fn serves(vault: &Vault, tool: &str, file: &str) {
+    play(vault, &format!("{tool} certificate export web | cmp - {file}"));
+    play(vault, &format!("{tool} key export web | cmp - <(openssl x509 -in {file} -pubkey -noout)"));
+    let findings = play(vault, &format!("{tool} doctor --quick || true"));
+    assert!(!findings.contains("do not match"), "{findings}");
+}
+
+#[test]
+fn another_intermediate_renews_but_a_cross_certificate_does_not() {
+    let vault = house();
+    let said = play(
+        &vault,
+        "openssl req -x509 -new -key root.key -subj /CN=R2 -out r2.crt
+         issue web one.crt; issue web two.crt +0d r2
+         strongroom certificate import one.crt; strongroom certificate import two.crt",
+    );
+    assert!(said.contains("VALID FROM") && said.contains("replaces the certificate web"), "{said}");
+    serves(&vault, "strongroom", "two.crt");
+    play(
+        &vault,
+        "openssl x509 -in root.crt -CA r2.crt -CAkey root.key -out cross.crt
+         strongroom certificate import root.crt; strongroom certificate import cross.crt",
+    );
+    assert_eq!(labels(&vault), ["root", "root", "web"]);
+}
+
+#[test]
+fn an_invalid_certificate_replaces_no_valid_one() {
+    let vault = house();
+    let said = play(
+        &vault,
+        "issue web now.crt; issue web future.crt +60d; issue web past.crt -100d
+         for one in now future past; do strongroom certificate import $one.crt --label web; done",
+    );
+    assert!(said.contains("is not valid before") && said.contains("expired at"), "{said}");
+    assert_eq!(labels(&vault), ["web", "web.expired", "web.upcoming"]);
+    serves(&vault, "strongroom", "now.crt");
+    // A search by CKA_ID finds the valid one first, although it was issued today.
+    let id = vault.json(&["key", "info", "web"])["key_id"].as_str().expect("an id").to_owned();
+    vault.pkcs11_tool(&["--read-object", "--type", "cert", "--id", &id, "--output-file", "found.der"]);
+    play(&vault, "openssl x509 -in found.der | cmp - now.crt");
+    assert!(vault.refused(1, &["certificate", "import", "future.crt"]).contains("there already"));
+    play(&vault, "later +61d certificate import future.crt");
+    assert_eq!(labels(&vault), ["web"]);
+    serves(&vault, "strongroom", "future.crt");
+}
+
+#[test]
+fn an_invalid_certificate_finishes_no_rotation() {
+    let vault = house();
+    play(
+        &vault,
+        "issue web old.crt; strongroom certificate import old.crt; strongroom key rotate web
+         issue web.next future.crt +60d; issue web.next past.crt -100d; issue web.next program.crt -200d
+         openssl x509 -in program.crt -outform der -out program.der",
+    );
+    vault.pkcs11_tool(&["--write-object", "program.der", "--type", "cert", "--label", "program"]);
+    {
+        let _service = Service::start(&vault.path("strongroom.toml"));
+        for file in ["past.crt", "future.crt"] {
+            let said = play(&vault, &format!("strongroom --config client.toml certificate import {file}"));
+            assert!(said.contains("does not finish the rotation"), "{said}");
+        }
+    }
+    assert_eq!(vault.json(&["key", "info", "web.next"])["state"], "waits");
+    serves(&vault, "strongroom", "old.crt");
+    let said = play(&vault, "later +61d certificate import future.crt --json");
+    let last_day = vault.json(&["key", "info", "web.v1"])["end_date"].as_str().expect("a day").to_owned();
+    assert!(said.contains("finished the rotation") && said.contains(r#""label":"web""#), "{said}");
+    assert!(said.contains(&format!(r#""old":"web.v1","old_until":"{last_day}""#)), "{said}");
+    serves(&vault, "strongroom", "future.crt");
+}
+
+#[test]
+fn certificates_go_to_a_clone_with_their_key() {
+    let vault = house();
+    play(&vault, "issue web 1.crt -2d; strongroom certificate import 1.crt; clone");
+    play(&vault, "issue web 2.crt -1d; strongroom certificate import 2.crt; replicate web");
+    serves(&vault, "far", "2.crt");
+    let rotate = |file: &str| {
+        format!("strongroom key rotate web; issue web.next {file}; strongroom certificate import {file}")
+    };
+    play(&vault, &(rotate("3.crt") + "; replicate web; far certificate export web.v1 | cmp - 2.crt"));
+    serves(&vault, "far", "3.crt");
+    // The clone's certificate is one that this token no longer has.
+    play(&vault, &(rotate("4.crt") + "; strongroom certificate delete web.v2; replicate web"));
+    serves(&vault, "far", "4.crt");
+    play(&vault, "far certificate export web.v2 | cmp - 3.crt");
+    // An officer cannot decrypt the key.
+    play(&vault, &(rotate("5.crt") + "; strongroom certificate delete web.v3"));
+    let id = vault.json(&["key", "info", "web"])["id"].as_str().expect("an id").to_owned();
+    play(&vault, &format!("STRONGROOM_DESTINATION_PIN=correct-horse replicate {id} --user so"));
+    serves(&vault, "far", "5.crt");
+    play(&vault, "far certificate export web.v3 | cmp - 4.crt");
+}
+
+#[test]
+fn another_users_certificate_is_not_replicated_and_pairs_with_no_new_key() {
+    let vault = house();
+    let said = play(
+        &vault,
+        "issue web 1.crt; strongroom certificate import 1.crt --user bob; clone
+         strongroom key rotate web --retire-now; replicate web",
+    );
+    assert!(said.contains("Did not copy the certificate web.v1"), "{said}");
+    play(&vault, "far certificate export web.v1 | cmp - 1.crt");
+}
+
+#[test]
+fn doctor_names_a_certificate_of_another_key() {
+    let vault = house();
+    let id = vault.json(&["key", "info", "web"])["key_id"].as_str().expect("an id").to_owned();
+    play(&vault, "strongroom key create other; issue other other.crt");
+    for (options, shared) in [(format!("--label x --id {id}"), "CKA_ID"), ("--label web".into(), "label")] {
+        let said = play(
+            &vault,
+            &format!("strongroom certificate import other.crt {options}; strongroom doctor --quick || true"),
+        );
+        assert!(said.contains("do not match") && said.contains(&format!("by {shared})")), "{said}");
+        vault.said(&["certificate", "delete", &labels(&vault)[0]]);
+    }
+}
+
+#[test]
+fn doctor_names_a_version_that_is_pending_for_a_week() {
+    let vault = house();
+    play(
+        &vault,
+        "for key in data done; do strongroom key create $key --type AES-256; strongroom key rotate $key; done
+         strongroom key rotate done --finish; strongroom key rotate web
+         strongroom key rotate data --finish; strongroom key delete data.v1 --yes; strongroom key rotate data",
+    );
+    let finding = |shift: &str| {
+        let said = play(&vault, &format!("later {shift} doctor --quick || true"));
+        said.lines().find(|line| line.contains("pending for more than a week")).map(str::to_owned)
+    };
+    assert_eq!(finding("+6d"), None);
+    let found = finding("+8d").expect("a finding");
+    let id = vault.json(&["key", "info", "data.next"])["id"].as_str().expect("an id").to_owned();
+    assert!(found.contains("web.next") && found.contains(&id), "{found}");
+    assert_eq!(found.matches("user's, since").count(), 2, "{found}");
+    play(&vault, "strongroom key rotate web --retire-now; strongroom key delete data.next --yes");
+    assert_eq!(finding("+8d"), None);
+}
+
+#[test]
+fn a_secret_key_is_rotated_alike_here_and_at_a_service() {
+    for config in ["strongroom.toml", "client.toml"] {
+        let vault = Vault::new();
+        let _service = Service::start(&vault.path("strongroom.toml"));
+        let words = |line: &'static str| line.split(' ').chain(["--config", config]).collect::<Vec<_>>();
+        let tool = |line: &str| vault.pkcs11_tool(&line.split(' ').collect::<Vec<_>>());
+        vault.write("plain", "0123456789abcdef");
+        tool("--keygen --key-type AES:32 --label data --id 01 --private");
+        tool("--encrypt -m AES-ECB --id 01 -i plain -o sealed");
+        vault.said(&words("key rotate data"));
+        assert!(vault.refused(1, &words("key rotate data")).contains("key rotate data --finish"));
+        let states = |line| {
+            let keys = vault.json(&words(line))["keys"].as_array().expect("keys").clone();
+            keys.iter().map(|key| key["state"].as_str().expect("text").to_owned()).collect::<Vec<_>>()
+        };
+        assert_eq!(states("key list"), ["in use", "waits"]);
+        assert_eq!(states("key list --filter attr.label=data.next"), ["waits"]);
+        let said = vault.said(&words("key rotate data --retire-now"));
+        assert!(said.contains("data.v1 has CKA_ID 01."), "{said}");
+        tool("--decrypt -m AES-ECB --id 01 -i sealed -o opened");
+        assert_eq!(vault.read("opened"), vault.read("plain"));
+        // With --finish the CKA_ID goes to the new version.
+        let id = vault.json(&words("key rotate data"))["old_key_id"].as_str().expect("an id").to_owned();
+        let said = vault.said(&words("key rotate data --finish"));
+        assert!(said.contains(&format!("data has CKA_ID {id}, and data.v3 has CKA_ID {id}2e7633")), "{said}");
+        assert!(vault.said(&words("key delete data.v3 --yes")).contains("Destroyed version 3: data.v3"));
+        let said = vault.said(&words("key delete data --yes"));
+        for version in ["1: data.v1", "2: data.next.v2", "4: data"] {
+            assert!(said.contains(&format!("Destroyed version {version} (")), "{said}");
+        }
+    }
+}
+
+#[test]
+fn a_secret_key_as_text_is_refused_in_every_layout() {
+    let vault = Vault::new();
+    let (hex, base64) = ("a1".repeat(16), "oaGhoaGhoaGhoaGhoaGhoQ==");
+    for (encoding, text) in [("hex", &*hex), ("base64", base64)] {
+        let (head, tail) = text.split_at(12);
+        let utf16 = format!("\u{feff}{text}\r\n").encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let layouts = [
+            format!("{text}\n"),
+            format!("{text}\r\n"),
+            format!(" {head} {tail}\t"),
+            format!("\u{feff}{text}"),
+            format!("{head}\n{tail}\n"),
+        ];
+        for layout in layouts.map(String::into_bytes).into_iter().chain([utf16]) {
+            vault.write("key", &layout);
+            let import = ["key", "import", "secret", "key", "--key-type", "generic-secret"];
+            assert!(vault.refused(1, &import).contains("--encoding"), "{layout:?}");
+            vault.said(&[&import[..], &["--encoding", encoding, "--skip-existing"]].concat());
+        }
+    }
+    assert_eq!(vault.keys().len(), 1, "all layouts are the same key");
 }
