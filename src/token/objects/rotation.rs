@@ -274,6 +274,7 @@ impl Token {
     ) -> Result<()> {
         let note = if begins == Begins::Beside { note.detail("begins", "beside") } else { note };
         let note = steps.iter().fold(note, |note, step| note.object(step.id));
+        let note = note.public_keys(steps.iter().map(|step| &step.new));
         let [Step { old: Some(old), id, new }, ..] = steps else { return Err(Error::GeneralError) };
         self.write(&*self.store()?, Durable::AsConfigured, |change| {
             change.audit(access.login, note)?;
