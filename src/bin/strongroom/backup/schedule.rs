@@ -114,11 +114,12 @@ impl Scheduling {
             folder,
             recipients: self.recipient.clone(),
         };
+        let folders = folders(context, "")?;
         token.set_schedule(officer.access(), Some(&schedule))?;
         let command = command_line(context, &["backup", "create", "--scheduled"]);
         let start = exec_start(&command);
         let name = self.systemd.as_deref().map_or(UNIT.to_owned(), |folder| unit_name(folder, &start));
-        let units = units(&name, self.every, &start, &user(token.path()), &folders(context, "")?);
+        let units = units(&name, self.every, &start, &user(token.path()), &folders);
         let mut sentence = format!(
             "A backup every {} hours into {}, kept {} days. The schedule is kept in the token; a timer has to run it.\n",
             self.every,
