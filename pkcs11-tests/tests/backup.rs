@@ -1,6 +1,9 @@
 //! Recovery after a disaster: keys are made through the `.so` and backed up, the host is lost, and another host gets
 //! everything back. Also the messages about wrong secrets, damaged files and older backups.
 
+#[path = "backup/later_changes.rs"]
+mod later_changes;
+
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{P256, bytes, number, yes};
 use pkcs11_tests::params::mechanism;

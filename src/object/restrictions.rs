@@ -10,8 +10,11 @@
 //!
 //! To add a restriction: a row in [`RULES`].
 
+mod history;
 #[cfg(test)]
 mod tests;
+
+pub use history::ActiveVersion;
 
 use super::attribute::{
     AttributeType, CKA_STRONGROOM_AUDIT_USE, CKA_STRONGROOM_SHARED_WITH, CKA_STRONGROOM_SUSPENDED,
@@ -238,7 +241,14 @@ impl Restrictions {
 
     /// A rotation put a version in its place. `at_once`: no earlier one signs any more, not even for a day.
     pub fn put_in_place(&mut self, speaker: Speaker, number: u64, version: Name, at_once: bool) {
-        let ended = if at_once { number } else { self.place().map_or(0, |place| place.ended) };
+        if at_once {
+            self.replace_at_once(speaker, ActiveVersion { number, id: version }, true);
+        } else {
+            self.say_place(speaker, number, version, self.place().map_or(0, |place| place.ended));
+        }
+    }
+
+    fn say_place(&mut self, speaker: Speaker, number: u64, version: Name, ended: u64) {
         let value = [&number.to_be_bytes()[..], &version, &ended.to_be_bytes()].concat();
         self.say_of_all(speaker, (CKA_STRONGROOM_VERSION, ALL), &value);
     }
@@ -257,7 +267,7 @@ impl Restrictions {
         self.place().map(|place| place.version)
     }
 
-    /// The version in place is lost: the one before it is the key's again.
+    /// Forgets the active version, so that only the versions' own records say which are retired.
     pub fn lose_place(&mut self) {
         self.statements.retain(|one| one.subject.kind != CKA_STRONGROOM_VERSION);
     }
@@ -302,7 +312,7 @@ impl Restrictions {
             let own = bytes(object, rule.kind);
             set(object, rule.kind, if stays { rule.stricter.of(said, &own) } else { said });
         }
-        if self.is_replaced(object, id) {
+        if self.is_replaced(object, id) || self.is_marked_retired(id) && !version::is_retired(object) {
             *object = version::retired(object);
         }
     }
@@ -326,7 +336,7 @@ impl Restrictions {
     /// The stored form. Form 1 (1 byte), the number of authors (4), then for each its id (16) and last number (8). Then
     /// for each statement the attribute (8), user (16), version (16), author (16), number (8), the length (1) and bytes
     /// of the value, and the number (4) and ids (16) of the versions that are excepted. A value is 1 or 0, a day, or what
-    /// [`Restrictions::put_in_place`] writes.
+    /// [`Restrictions::put_in_place`] or `history.rs` writes.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = vec![1];
         out.extend_from_slice(&(self.heard.len() as u32).to_le_bytes());

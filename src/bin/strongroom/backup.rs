@@ -1,6 +1,7 @@
 //! `strongroom backup`: make, check and restore backups. Making, scheduling and removing them needs an officer, and
 //! so does restoring over a present token. Where there is no token, the backup's secret is enough.
 
+mod notices;
 mod restore;
 mod schedule;
 pub mod secrets;

@@ -4,6 +4,7 @@
 use super::compare::Comparing;
 use super::header::{BackupFile, Header};
 use super::recipients::Secrets;
+use super::revocations::logout_counter;
 use super::rows;
 use crate::audit::chain::{Chain, Findings};
 use crate::audit::{Tip, hex};
@@ -71,6 +72,8 @@ pub struct Contents {
     /// The key that verifies the log inside (Ed25519). `None`: the token's own record is not in the backup.
     pub audit_key: Option<[u8; 32]>,
     pub(super) people: BTreeMap<Id, User>,
+    /// Users' logout counters, also those of deleted users.
+    pub(super) logouts: Vec<(Id, u64)>,
 }
 
 impl Contents {
@@ -111,20 +114,26 @@ pub(super) fn read(
         return Err(invalid("the header is not that of the token inside"));
     }
     let chain = Chain::whole(identity.token.to_string(), None);
-    let mut reading =
-        Reading { check, chain, counts: Counts::default(), audit_key: None, people: BTreeMap::new() };
+    let mut reading = Reading {
+        check,
+        chain,
+        counts: Counts::default(),
+        audit_key: None,
+        people: BTreeMap::new(),
+        logouts: Vec::new(),
+    };
     take(&reading, &Row::Identity(identity.clone()))?;
     while let Some(row) = rows::read(&mut stream)? {
         reading.row(&identity, &row)?;
         take(&reading, &row)?;
         watch(stream.done(), stream.all);
     }
-    let Reading { check, chain, counts, audit_key, people } = reading;
+    let Reading { check, chain, counts, audit_key, people, logouts } = reading;
     check.finish()?;
     let Findings { faults, .. } = chain.finish(Some(tip));
     match faults.first() {
         Some(fault) => Err(Error::DeviceError.because(format_args!("the audit log inside: {fault}"))),
-        None => Ok(Contents { header, identity, tip, counts, audit_key, people }),
+        None => Ok(Contents { header, identity, tip, counts, audit_key, people, logouts }),
     }
 }
 
@@ -135,6 +144,7 @@ pub(super) struct Reading {
     counts: Counts,
     audit_key: Option<[u8; 32]>,
     pub people: BTreeMap<Id, User>,
+    logouts: Vec<(Id, u64)>,
 }
 
 impl Reading {
@@ -157,7 +167,9 @@ impl Reading {
     fn record(&mut self, identity: &Identity, row: &RecordRow) -> Result<()> {
         match row.record.header.kind {
             Kind::Object if restrictions::is_record(row.record.header.id) => {}
-            Kind::Object if client::is_record(&row.record.header) => {}
+            Kind::Object if client::is_record(&row.record.header) => {
+                self.logouts.extend(logout_counter(row));
+            }
             Kind::Object => self.counts.object(&self.check, row),
             Kind::User => {
                 let user = User::decode(row.record.header, &self.check.open(&row.record)?)?;

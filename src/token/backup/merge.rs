@@ -12,6 +12,7 @@ use super::contents::{Contents, Reading, read};
 use super::partial::is_pending;
 use super::recipients::Secrets;
 use super::restore::{Merged, Restored, note};
+use super::revocations::raise_logout_counters;
 use crate::audit::hash;
 use crate::error::{Error, Result};
 use crate::store::{Change, Header, Id, Kind, ReadRecords, RecordRow, Row, Store};
@@ -203,6 +204,7 @@ impl Putting<'_> {
             note = note.detail("updated", restored.merged.updated - before.merged.updated);
             note = note.detail("removed", restored.merged.removed - before.merged.removed);
             if last {
+                raise_logout_counters(change, &self.contents.logouts)?;
                 let Merged { newer, destroyed, unknown, .. } = restored.merged;
                 note = note.detail("newer_here", newer).detail("destroyed_here", destroyed);
                 note = note.detail("unknown", unknown).detail("left_out", restored.left_out);

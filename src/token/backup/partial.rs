@@ -1,13 +1,15 @@
 //! Restores one user into the present token, and all or parts of a backup to a host without a token.
 
+use super::active_versions::{ActiveVersions, RotationLog};
 use super::contents::{self, Contents};
 use super::recipients::Secrets;
 use super::restore::{Restored, Terms, What, chosen, forget_requests, note, other_key, put_all};
+use super::revocations::{Distrusted, keep_locked, locked_users, raise_logout_counters};
 use super::versions::{Sought, Wanted};
+use super::{notices, public_objects};
 use crate::error::{Error, Result};
 use crate::store::{BodyKey, Change, Check, Id, Kind, ReadRecords, RecordRow, Row, Store};
 use crate::token::cluster::clone;
-use crate::token::cluster::history::distrusted;
 use crate::token::foreign_records::{ForeignRecords, Origin, Taken};
 use crate::token::objects::restrictions;
 use crate::token::objects::sharing::{shared_term, take_all};
@@ -37,6 +39,7 @@ struct Gathered {
     shared: Vec<RecordRow>,
     /// All restrictions of keys.
     said: Vec<RecordRow>,
+    distrusted: Distrusted,
 }
 
 impl Token {
@@ -48,7 +51,9 @@ impl Token {
         watch: &mut dyn FnMut(u64, u64),
     ) -> Result<Gathered> {
         let (mut user, mut objects, mut shared, mut said) = (None, Vec::new(), Vec::new(), Vec::new());
+        let mut distrusted = Distrusted::read(store)?;
         let contents = self.looked_through(store, path, secrets, watch, &mut |reading, row| {
+            distrusted.take(store, reading, row)?;
             let Row::Record(row) = row else { return Ok(()) };
             let id = row.record.header.id;
             let here = || store.sealed_here(row, |record| reading.check.open(record));
@@ -71,7 +76,7 @@ impl Token {
             }
             Ok(())
         })?;
-        Ok(Gathered { contents, user, objects, shared, said })
+        Ok(Gathered { contents, user, objects, shared, said, distrusted })
     }
 
     /// Restores a user who was deleted. With `force`, replaces a present user and all their objects by those in the
@@ -89,7 +94,7 @@ impl Token {
         let gathered = self.gather(&store, from, name, watch)?;
         let row = gathered.user.as_ref().ok_or_else(|| no_user(name))?;
         let user = gathered.contents.people.get(&row.record.header.id).ok_or_else(|| no_user(name))?;
-        let (policy, distrusted) = (store.reset_policy()?, distrusted(&store)?);
+        let (policy, log) = (store.reset_policy()?, RotationLog::read(&store)?);
         let mut restored = Restored::default();
         let written = self.write(&store, Durable::AsConfigured, |change| {
             still_good(change, officer)?;
@@ -106,15 +111,27 @@ impl Token {
                     "{name} is there: force replaces the user and all his objects by those of the backup"
                 )));
             }
+            let locked = locked_users(change)?;
+            let mut keys = ActiveVersions::read(change, &log, None)?;
+            keys.compare_with(change, &gathered.said)?;
             let gone = if present { take_all(change, id)? } else { Vec::new() };
             restrictions::join_those_of(change, &gathered.said, gathered.objects.iter())?;
             let origin = Origin::Backup(&gathered.contents.people);
-            let mut foreign = ForeignRecords::new(change, officer, origin, &distrusted)?;
+            let mut foreign = ForeignRecords::new(change, officer, origin, &gathered.distrusted.0)?;
             if let Taken::Refused(_) = foreign.take(change, row, true)? {
                 return Err(Error::ActionProhibited
                     .because(format_args!("there is another user {name} by now: delete that one first")));
             }
-            restored = gathered.put_objects(change, &mut foreign, user, force)?;
+            let own;
+            (restored, own) = gathered.put_objects(change, &mut foreign, user, force)?;
+            let changed = keys.record(change, |id| own.contains(&id), &mut restored)?;
+            public_objects::follow(change, from, &gathered.contents, &changed)?;
+            public_objects::add_labels(change, &changed, &mut restored.notices)?;
+            restored.notices.untrusted = gathered.distrusted.among(&own);
+            restored.notices.dropped = notices::dropped(&gone, own);
+            keep_locked(change, &locked)?;
+            restored.notices.locked.extend(change.user(id)?.filter(User::is_barred).map(|user| user.name));
+            raise_logout_counters(change, &gathered.contents.logouts)?;
             restored.returned.add_user(change, id, policy)?;
             let note = note("user", from.0, &gathered.contents.header, present).user(user.person());
             let note = gathered.objects.iter().fold(note, |note, row| note.object(row.record.header.id));
@@ -158,10 +175,11 @@ impl Token {
             }
             (_, Some(sought)) => {
                 // There is no log yet that would name a first version which the backup has not.
-                let (versions, row) = sought.versions(&contents, || Ok(BTreeSet::new()))?;
+                let (series, row) = sought.series(&contents, || Ok(BTreeSet::new()))?;
                 let check = Check::new(&contents.identity)?;
                 let owner = whose(&row.record, |record| check.open(record))?;
-                let objects = if let What::Version(id) = what { Wanted::One(id) } else { versions };
+                let objects =
+                    if let What::Version(id) = what { Wanted::One(id) } else { Wanted::Versions(series) };
                 ("key", Some(part(owner, Some(objects))))
             }
             (_, None) => ("whole", None),
@@ -180,6 +198,13 @@ impl Token {
             };
             change.enter(note)?;
             clone::leave(change)?;
+            raise_logout_counters(change, &contents.logouts)?;
+            // Nothing changes places here, but a key may be without an active version.
+            let log = RotationLog::default();
+            let mut keys = ActiveVersions::read(change, &log, None)?;
+            keys.compare_with(change, &restrictions::rows(change)?)?;
+            keys.record(change, |_| true, &mut restored)?;
+            restored.notices.locked = locked_users(change)?.into_iter().map(|user| user.name).collect();
             name.map_or(Ok(()), |name| clone::founded(change, name))
         })?;
         self.replace_store(Some(Arc::new(store)));
@@ -252,15 +277,16 @@ pub(super) fn is_pending(written: Result<()>) -> Result<bool> {
 
 impl Gathered {
     /// Restores a user's objects, except those that belong to somebody else by now. Also restores the user's shares in
-    /// others' objects that still have the data key which was encrypted for this user.
+    /// others' objects that still have the data key which was encrypted for this user. Returns the restored objects that
+    /// the user owns, too.
     fn put_objects(
         &self,
         change: &mut Change<'_>,
         foreign: &mut ForeignRecords<'_>,
         user: &User,
         force: bool,
-    ) -> Result<Restored> {
-        let mut restored = Restored { users: 1, ..Restored::default() };
+    ) -> Result<(Restored, BTreeSet<Id>)> {
+        let (mut restored, mut own) = (Restored { users: 1, ..Restored::default() }, BTreeSet::new());
         for row in &self.objects {
             let id = row.record.header.id;
             if let Some(present) = change.load(Kind::Object, id)? {
@@ -274,6 +300,7 @@ impl Gathered {
                 }
             }
             foreign.take(change, row, true)?;
+            own.insert(id);
             let said = foreign.restrictions_of(change, row);
             restored.returned.add(change, (id, said), None)?;
             restored.objects += 1;
@@ -306,6 +333,6 @@ impl Gathered {
                 None => restored.left_out += 1,
             }
         }
-        Ok(restored)
+        Ok((restored, own))
     }
 }

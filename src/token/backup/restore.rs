@@ -4,11 +4,15 @@
 //! forgotten. The backup's log takes its place only where it would lose nothing but logins and restores: when an older
 //! copy of the file, or an older backup, was put back before.
 
+use super::active_versions::{ActiveVersions, RotationLog};
 use super::compare::Comparing;
 use super::contents::{self, Contents};
 use super::header::Header;
+use super::notices::{self, Notices};
+use super::public_objects;
 use super::recipients::Secrets;
 use super::returned::Returned;
+use super::revocations::{Distrusted, keep_locked, locked_users, logout_counter, raise_logout_counters};
 use crate::audit::{Event, Note, hex};
 use crate::error::{Error, Result};
 use crate::store::{Change, Id, Kind, ReadRecords, RecordRow, Row, Store};
@@ -72,6 +76,7 @@ pub struct Restored {
     pub merged: Merged,
     /// What one user or one key got back in the present token.
     pub returned: Returned,
+    pub notices: Notices,
 }
 
 /// What a merge into a cluster left as it is there, and what else it did.
@@ -165,7 +170,11 @@ impl Token {
         // So this process adds nothing to the log after it was compared.
         self.write_repeats();
         let mut comparing = Comparing::new(&store)?;
-        let take = &mut |reading: &contents::Reading, row: &Row| comparing.take(reading, row);
+        let (mut distrusted, log) = (Distrusted::read(&store)?, RotationLog::read(&store)?);
+        let take = &mut |reading: &contents::Reading, row: &Row| {
+            distrusted.take(&store, reading, row)?;
+            comparing.take(reading, row)
+        };
         let contents = self.looked_through(&store, path, secrets, watch, take)?;
         chosen(cluster, false, contents.counts.members > 0)?;
         let comparison = comparing.finish(contents.tip)?;
@@ -184,19 +193,17 @@ impl Token {
             if change.tip() != tip {
                 return Err(Error::FunctionFailed.because("the token was changed meanwhile: try again"));
             }
-            let (said, clients) = (restrictions::rows(change)?, client::rows(change)?);
+            let before = Before::read(change, &log)?;
             // This comes before the records are removed: a member's records would be destroyed in the whole cluster.
             change.disband()?;
             change.empty()?;
             if with_log {
                 change.empty_lines()?;
             }
-            let restored = put_all(change, (path, secrets), &contents, with_log, watch)?;
-            restrictions::outlive(change, &said)?;
-            client::replace(change, &clients)?;
-            if cluster == Cluster::New {
-                clone::leave(change)?;
-            }
+            let mut restored = put_all(change, (path, secrets), &contents, with_log, watch)?;
+            restored.notices.untrusted = distrusted.apply(change)?;
+            before.reapply(change, cluster, &mut restored)?;
+            raise_logout_counters(change, &contents.logouts)?;
             change.enter(note)?;
             Ok(restored)
         })?;
@@ -231,6 +238,47 @@ impl Token {
     pub(super) fn forget_passwords(&self) {
         self.verifiers.write().forget();
         *self.info.write() = None;
+    }
+}
+
+/// What a restore of the whole token keeps of the present one, or compares with.
+struct Before<'a> {
+    restrictions: Vec<RecordRow>,
+    keys: ActiveVersions<'a>,
+    /// Clients and logout counters.
+    clients: Vec<RecordRow>,
+    locked: Vec<User>,
+    objects: Vec<Id>,
+}
+
+impl<'a> Before<'a> {
+    fn read(change: &Change<'_>, log: &'a RotationLog) -> Result<Before<'a>> {
+        Ok(Before {
+            restrictions: restrictions::rows(change)?,
+            keys: ActiveVersions::read(change, log, None)?,
+            clients: client::rows(change)?,
+            locked: locked_users(change)?,
+            objects: notices::all_objects(change)?,
+        })
+    }
+
+    /// Call this when the file holds exactly the backup's records.
+    fn reapply(mut self, change: &mut Change<'_>, cluster: Cluster, restored: &mut Restored) -> Result<()> {
+        self.keys.compare_with(change, &restrictions::rows(change)?)?;
+        for row in &self.restrictions {
+            restrictions::join(change, row)?;
+        }
+        let changed = self.keys.record(change, |_| true, restored)?;
+        public_objects::add_labels(change, &changed, &mut restored.notices)?;
+        restored.notices.dropped = notices::dropped(&self.objects, notices::all_objects(change)?);
+        keep_locked(change, &self.locked)?;
+        restored.notices.locked = locked_users(change)?.into_iter().map(|user| user.name).collect();
+        client::replace(change, &self.clients)?;
+        if cluster == Cluster::New {
+            clone::leave(change)?;
+        }
+        let counters = self.clients.iter().filter_map(logout_counter);
+        raise_logout_counters(change, &counters.collect::<Vec<_>>())
     }
 }
 

@@ -1,13 +1,16 @@
 //! Restores one key into the present token, with all its versions: older ones open what was encrypted before.
 
+use super::active_versions::{ActiveVersions, RotationLog};
 use super::contents::Contents;
 use super::partial::is_pending;
+use super::public_objects;
 use super::recipients::Secrets;
 use super::restore::{Restored, What, note};
 use super::returned::Returned;
+use super::revocations::{Distrusted, raise_logout_counters};
 use crate::error::{Error, Result};
 use crate::store::{BodyKey, Change, Check, Id, Kind, ReadRecords, RecordRow, Row};
-use crate::token::cluster::history::{distrusted, rotated};
+use crate::token::cluster::history::rotated;
 use crate::token::foreign_records::{ForeignRecords, Opens, Origin};
 use crate::token::objects::restrictions;
 use crate::token::policy::Operation;
@@ -70,13 +73,13 @@ impl Sought {
         }
     }
 
-    /// What is wanted besides this object. `rotated`: further ids of keys that were rotated. `ArgumentsBad` if the
+    /// The id of the key's first version, and the object's row. `rotated`: further ids of keys that were rotated. `ArgumentsBad` if the
     /// backup has no such object.
-    pub fn versions(
+    pub fn series(
         self,
         contents: &Contents,
         rotated: impl FnOnce() -> Result<BTreeSet<Id>>,
-    ) -> Result<(Wanted, RecordRow)> {
+    ) -> Result<(Id, RecordRow)> {
         let row = self.row.ok_or_else(|| no_object(self.id))?;
         let check = Check::new(&contents.identity)?;
         let is_first = |first: &Id| check.has_term(&row, &series_term(*first));
@@ -84,7 +87,7 @@ impl Sought {
             Some(first) => Some(first),
             None => rotated()?.into_iter().find(is_first),
         };
-        Ok((Wanted::Versions(first.unwrap_or(self.id)), row))
+        Ok((first.unwrap_or(self.id), row))
     }
 }
 
@@ -101,34 +104,32 @@ impl Token {
     ) -> Result<Restored> {
         let officer = Self::officer(access, Operation::Backup)?;
         let store = self.store()?;
-        let (id, wanted) = match what {
-            What::Key(id) => {
-                let mut sought = Sought::new(id);
-                let contents = self.looked_through(&store, path, secrets, watch, &mut |_, row| {
-                    sought.take(row);
-                    Ok(())
-                })?;
-                (id, sought.versions(&contents, || rotated(&store))?.0)
-            }
-            What::Version(id) => (id, Wanted::One(id)),
-            What::Whole | What::User(_) => return Err(Error::GeneralError),
-        };
+        let (What::Key(id) | What::Version(id)) = what else { return Err(Error::GeneralError) };
+        let mut sought = Sought::new(id);
+        let contents = self.looked_through(&store, path, secrets, watch, &mut |_, row| {
+            sought.take(row);
+            Ok(())
+        })?;
+        let series = sought.series(&contents, || rotated(&store))?.0;
+        let wanted = if let What::Version(id) = what { Wanted::One(id) } else { Wanted::Versions(series) };
+        let mut distrusted = Distrusted::read(&store)?;
         let (mut rows, mut said) = (Vec::new(), Vec::new());
         let contents = self.looked_through(&store, path, secrets, watch, &mut |reading, row| {
+            distrusted.take(&store, reading, row)?;
             let Row::Record(row) = row else { return Ok(()) };
             let header = row.record.header;
             if header.kind == Kind::Object && restrictions::is_record(header.id) {
                 said.push(row.clone());
-            } else if header.kind == Kind::Object && wanted.has(&reading.check, row) {
+            } else if header.kind == Kind::Object && Wanted::Versions(series).has(&reading.check, row) {
                 rows.push(store.sealed_here(row, |record| reading.check.open(record))?);
             }
             Ok(())
         })?;
-        let distrusted = distrusted(&store)?;
-        let versions = Versions { contents: &contents, rows, said, wanted, id, distrusted };
+        let log = RotationLog::read(&store)?;
+        let versions = Versions { contents: &contents, rows, said, wanted, series, id, distrusted, log };
         let mut restored = Restored::default();
         let written = self.write(&store, Durable::AsConfigured, |change| {
-            restored = versions.put(change, officer, path, force)?;
+            restored = versions.put(change, officer, (path, secrets), force)?;
             Ok(())
         });
         restored.merged.pending = is_pending(written)?;
@@ -146,7 +147,10 @@ struct Versions<'a> {
     wanted: Wanted,
     /// The one that was named.
     id: Id,
-    distrusted: BTreeSet<Id>,
+    /// The id of the first version.
+    series: Id,
+    distrusted: Distrusted,
+    log: RotationLog,
 }
 
 impl Versions<'_> {
@@ -154,31 +158,23 @@ impl Versions<'_> {
         &self,
         change: &mut Change<'_>,
         officer: &Arc<Login>,
-        path: &Path,
+        from: (&Path, &Secrets),
         force: bool,
     ) -> Result<Restored> {
         still_good(change, officer)?;
         let named = self.rows.iter().find(|row| row.record.header.id == self.id);
         let owner = named.ok_or_else(|| no_object(self.id))?.record.header.owner;
         self.still_belongs_to(change, owner)?;
-        let (mut missing, mut replaced) = (Vec::new(), false);
-        for row in &self.rows {
-            let id = row.record.header.id;
-            let is_there = change.load(Kind::Object, id)?.is_some();
-            if !is_there || force && id == self.id {
-                missing.push(row);
-                replaced |= is_there;
-            }
-        }
-        if missing.is_empty() {
-            return Err(refused(format_args!(
-                "object {} is there, and misses no version: --force replaces it by that of the backup",
-                self.id
-            )));
+        let (mut ids, replaced) = self.missing(change, force)?;
+        let mut keys = ActiveVersions::read(change, &self.log, Some(self.series))?;
+        keys.compare_with(change, &self.said)?;
+        for id in keys.also_needed(self.series, &self.rows, &ids) {
+            let present = change.load(Kind::Object, id)?;
+            ids.extend(present.filter(|record| record.header.owner == owner).map(|_| id));
         }
         restrictions::join_those_of(change, &self.said, self.rows.iter())?;
         let origin = Origin::Backup(&self.contents.people);
-        let mut foreign = ForeignRecords::new(change, officer, origin, &self.distrusted)?;
+        let mut foreign = ForeignRecords::new(change, officer, origin, &self.distrusted.0)?;
         let opens = match owner {
             Id::NONE => Opens::Yes,
             owner => foreign.owner_opens(change, owner)?,
@@ -189,8 +185,8 @@ impl Versions<'_> {
         }
         let mut returned =
             Returned { needs_former_password: opens == Opens::WithFormerPassword, ..Returned::default() };
-        let mut note = note("key", path, &self.contents.header, replaced);
-        for row in &missing {
+        let mut note = note("key", from.0, &self.contents.header, replaced);
+        for row in self.rows.iter().filter(|row| ids.contains(&row.record.header.id)) {
             let id = row.record.header.id;
             foreign.take(change, row, true)?;
             let said = foreign.restrictions_of(change, row);
@@ -198,13 +194,44 @@ impl Versions<'_> {
             note = note.object(id);
         }
         change.audit(Some(officer), then.map_or(note.clone(), |then| note.user(then.person())))?;
-        Ok(Restored { objects: missing.len() as u64, returned, ..Restored::default() })
+        let mut restored = Restored { objects: ids.len() as u64, returned, ..Restored::default() };
+        let changed = keys.record(change, |id| ids.contains(&id), &mut restored)?;
+        public_objects::follow(change, from, self.contents, &changed)?;
+        public_objects::add_labels(change, &changed, &mut restored.notices)?;
+        restored.notices.untrusted = self.distrusted.among(&ids);
+        raise_logout_counters(change, &self.contents.logouts)?;
+        Ok(restored)
+    }
+
+    fn wanted_rows(&self) -> impl Iterator<Item = &RecordRow> {
+        let is_all = matches!(self.wanted, Wanted::Versions(_));
+        self.rows.iter().filter(move |row| is_all || row.record.header.id == self.id)
+    }
+
+    /// The versions to restore, and whether a present one is among them. `ActionProhibited` if there is none.
+    fn missing(&self, change: &Change<'_>, force: bool) -> Result<(BTreeSet<Id>, bool)> {
+        let (mut missing, mut replaced) = (BTreeSet::new(), false);
+        for row in self.wanted_rows() {
+            let id = row.record.header.id;
+            let is_there = change.load(Kind::Object, id)?.is_some();
+            if !is_there || force && id == self.id {
+                missing.insert(id);
+                replaced |= is_there;
+            }
+        }
+        if missing.is_empty() {
+            return Err(refused(format_args!(
+                "object {} is there, and misses no version: --force replaces it by that of the backup",
+                self.id
+            )));
+        }
+        Ok((missing, replaced))
     }
 
     /// Checks that what is here of the key belongs to the owner of then. `ActionProhibited`.
     fn still_belongs_to(&self, change: &mut Change<'_>, owner: Id) -> Result<()> {
         let mut others = Vec::new();
-        for row in &self.rows {
+        for row in self.wanted_rows() {
             let Some(present) = change.load(Kind::Object, row.record.header.id)? else { continue };
             let now = whose(&present, |record| change.open_body(record, BodyKey::Seal))?;
             let then = whose(&row.record, |record| change.open_body(record, BodyKey::Seal))?;

@@ -17,7 +17,7 @@ use crate::store::{BodyKey, Change, Header, Id, Kind, ReadRecords, Record, Recor
 use crate::token::records::host;
 use crate::token::records::object::is_version;
 use crate::token::{Login, Token};
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -108,7 +108,15 @@ pub fn say(
     (object, id): (&Object, Id),
     say: impl FnOnce(&mut Restrictions, Speaker),
 ) -> Result<()> {
-    let Some(series) = series(object, id) else { return Ok(()) };
+    series(object, id).map_or(Ok(()), |series| update(change, series, say))
+}
+
+/// Changes the restrictions of the key whose first version has this id.
+pub fn update(
+    change: &mut Change<'_>,
+    series: Id,
+    say: impl FnOnce(&mut Restrictions, Speaker),
+) -> Result<()> {
     let (before, mut said) = match Said::load(change, place(series))? {
         Some((header, said)) => (Some(header), said),
         None => (None, Said { series, restrictions: Restrictions::default() }),
@@ -168,20 +176,11 @@ pub fn rows(records: &impl ReadRecords) -> Result<Vec<RecordRow>> {
     rows.filter_map(Result::transpose).collect()
 }
 
-/// A backup took the place of everything. What owners said since (`before`) holds on, except that a version followed a
-/// key: where the backup does not have that version, the key would be lost.
-pub fn outlive(change: &mut Change<'_>, before: &[RecordRow]) -> Result<()> {
-    for row in before {
-        join(change, row)?;
-        let Some((header, mut said)) = Said::load(change, row.record.header.id)? else { continue };
-        if let Some(version) = said.restrictions.in_place()
-            && change.load(Kind::Object, Id(version))?.is_none()
-        {
-            said.restrictions.lose_place();
-            said.save(change, Some(header))?;
-        }
-    }
-    Ok(())
+/// Opens restrictions records of this token, and returns them by the id of each key's first version.
+pub fn by_series(records: &impl ReadRecords, rows: &[RecordRow]) -> Result<BTreeMap<Id, Restrictions>> {
+    rows.iter()
+        .map(|row| Said::open(records, &row.record).map(|said| (said.series, said.restrictions)))
+        .collect()
 }
 
 /// Joins those restrictions from elsewhere that are of these keys.

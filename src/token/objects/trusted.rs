@@ -11,14 +11,16 @@
 use crate::audit::{Event, Note};
 use crate::error::{Error, Result};
 use crate::object::{Object, Value};
-use crate::store::{Change, Header, Id, Kind, ReadRecords, Term};
+use crate::store::{BodyKey, Change, Header, Id, Kind, ReadRecords, Term};
+use crate::token::objects::sharing;
 use crate::token::policy::{Operation, attacks};
 use crate::token::records::login::still_good;
 use crate::token::transaction::Durable;
 use crate::token::{Access, Token, policy};
 use cryptoki_sys::*;
 
-fn term(trusted: bool) -> Term {
+/// An officer's decision, in the scope of the key's owner.
+pub fn term(trusted: bool) -> Term {
     (CKA_TRUSTED, vec![u8::from(trusted)])
 }
 
@@ -47,8 +49,17 @@ pub fn seen(records: &impl ReadRecords, header: &Header, object: Object) -> Resu
     seen_by(header, object, |term| records.has_term(header.id, header.owner, term))
 }
 
-/// An officer's distrust goes on for a private key that comes from elsewhere, whatever its record says.
+/// An officer's distrust goes on for an object that comes from elsewhere, whatever its record says.
 pub fn distrust(change: &mut Change<'_>, id: Id, owner: Id) -> Result<()> {
+    if owner == Id::NONE {
+        let record = change.load(Kind::Object, id)?.ok_or(Error::GeneralError)?;
+        let mut object = Object::decode(&change.open_body(&record, BodyKey::Seal)?)?;
+        if !object.flag(CKA_TRUSTED) {
+            return Ok(());
+        }
+        object.set(CKA_TRUSTED, Value::Bool(false));
+        return sharing::rewrite_public(change, id, &object);
+    }
     change.remove_term(id, owner, &term(true))?;
     change.add_terms(id, owner, &[term(false)])
 }

@@ -1,5 +1,6 @@
 //! `strongroom backup restore`.
 
+use super::notices;
 use super::secrets::With;
 use super::{NOBODY, named, unusable};
 use crate::Run;
@@ -108,7 +109,7 @@ fn in_the_way(path: &Path) -> Failure {
 }
 
 fn restore_answer(restored: Restored, path: impl std::fmt::Display) -> Answer {
-    let Restored { new, users, objects, left_out, .. } = restored;
+    let Restored { new, users, objects, left_out, notices, .. } = restored;
     let where_to = if new { format!("a new token, {path}") } else { format!("the token {path}") };
     let mut sentence = format!("{users} users and {objects} objects are back in {where_to}.");
     if left_out > 0 {
@@ -116,16 +117,20 @@ fn restore_answer(restored: Restored, path: impl std::fmt::Display) -> Answer {
             "\n{left_out} objects stayed away: others own them by now, or they have other data keys."
         );
     }
+    for line in notices::lines(&notices) {
+        sentence += &format!("\n{line}");
+    }
     sentence += "\nNext: `strongroom verify`; the old passwords are good.";
-    Answer::done(sentence, json!({ "new": new, "users": users, "objects": objects, "left_out": left_out }))
+    let data = json!({ "new": new, "users": users, "objects": objects, "left_out": left_out });
+    notices::add_fields(Answer::done(sentence, data), &notices)
 }
 
 /// So many objects are named, besides those that nobody else has.
-const MOST_NAMED: usize = 20;
+pub(super) const MOST_NAMED: usize = 20;
 
 /// What one user or one key got back in the present token. It names what may have been taken away since.
 fn returned(restored: &Restored, what: What<'_>, made: &str, path: &Path) -> Answer {
-    let Restored { users, objects, left_out, merged, returned, .. } = restored;
+    let Restored { users, objects, left_out, merged, returned, notices, .. } = restored;
     let day = made.get(..10).unwrap_or(made);
     let mut lines = vec![match what {
         What::User(name) => {
@@ -147,6 +152,7 @@ fn returned(restored: &Restored, what: What<'_>, made: &str, path: &Path) -> Ans
             "{left_out} objects stayed away: others own them by now, or they have other data keys."
         ));
     }
+    lines.extend(notices::lines(notices));
     if returned.needs_former_password {
         let owner = returned.objects.first().map_or("", |object| object.owner.as_str());
         lines.push(format!(
@@ -176,7 +182,7 @@ fn returned(restored: &Restored, what: What<'_>, made: &str, path: &Path) -> Ans
         "new": false, "users": users, "objects": objects, "left_out": left_out, "as_on": made, "returned": returned,
         "merged": merged,
     });
-    Answer::done(lines.join("\n"), data)
+    notices::add_fields(Answer::done(lines.join("\n"), data), notices)
 }
 
 fn described(object: &ReturnedObject) -> String {
@@ -186,7 +192,7 @@ fn described(object: &ReturnedObject) -> String {
         false => format!(", and {} may use it again", shared_with.join(", ")),
     };
     let trusted = if *trusted { "; an officer trusts it" } else { "" };
-    let suspended = if *suspended { "; it stays suspended" } else { "" };
+    let suspended = if *suspended { "; it is suspended" } else { "" };
     let replaced = in_place.as_ref().map_or_else(String::new, |id| format!("; version {id} is in its place"));
     format!("{id} is {owner}'s{shared}{trusted}{suspended}{replaced}.")
 }

@@ -1,0 +1,276 @@
+//! Restores of a backup that is older or newer than a rotation, a lock or an officer's decision about trust.
+
+use super::{said, strongroom, text};
+use pkcs11_tests::{PIN, cheap_config, make_user};
+use serde_json::{Value, json};
+use std::path::PathBuf;
+
+#[derive(Clone, Copy, Debug)]
+enum Restore {
+    Token,
+    User,
+    DeletedUser,
+    /// After `key delete`.
+    DeletedKey,
+    /// After `key delete --only` of the active version.
+    DeletedVersion,
+}
+
+const ALL: [Restore; 5] =
+    [Restore::Token, Restore::User, Restore::DeletedUser, Restore::DeletedKey, Restore::DeletedVersion];
+
+/// A token with the default user, driven by the command. In a command line, `@NAME` is a file in the token's folder.
+struct Host {
+    folder: tempfile::TempDir,
+    config: PathBuf,
+    recipient: String,
+}
+
+impl Host {
+    fn new() -> Host {
+        let (folder, config) = cheap_config();
+        let mut host = Host { folder, config, recipient: String::new() };
+        host.run("cluster activate");
+        make_user(&host.config, "user", PIN);
+        let generated = host.run("backup recovery-key generate --out @recovery");
+        host.recipient = generated.lines().next().expect("a line").to_owned();
+        host
+    }
+
+    fn with_words<T>(&self, line: &str, run: impl FnOnce(&[&str]) -> T) -> T {
+        let folder = format!("{}/", self.folder.path().display());
+        let words: Vec<_> = line.split(' ').map(|word| word.replace('@', &folder)).collect();
+        run(&words.iter().map(String::as_str).collect::<Vec<_>>())
+    }
+
+    fn run(&self, line: &str) -> String {
+        self.with_words(line, |words| said(&self.config, words))
+    }
+
+    /// Returns the message.
+    fn fails(&self, line: &str) -> String {
+        let output = self.with_words(line, |words| strongroom(&self.config, words));
+        assert_eq!(output.status.code(), Some(1), "{line}: {}", text(&output));
+        text(&output)
+    }
+
+    fn json(&self, line: &str) -> Value {
+        let output = self.with_words(&format!("{line} --json"), |words| strongroom(&self.config, words));
+        assert!(output.status.success(), "{line}: {}", text(&output));
+        serde_json::from_slice::<Value>(&output.stdout).expect("JSON")["data"].take()
+    }
+
+    fn back_up(&self, name: &str) {
+        self.run(&format!("backup create --recipient {} --out @{name}", self.recipient));
+    }
+
+    /// Prepares this kind of restore for the key `k`, and returns its command line. `id`: one of the key's versions.
+    fn prepare(&self, kind: Restore, backup: &str, id: &str) -> String {
+        let (before, options) = match kind {
+            Restore::Token => (None, "--force".to_owned()),
+            Restore::User => (None, "--force --only-user user".to_owned()),
+            Restore::DeletedUser => {
+                (Some("user delete user --destroy-objects"), "--only-user user".to_owned())
+            }
+            Restore::DeletedKey => (Some("key delete k --yes"), format!("--only-key {id}")),
+            Restore::DeletedVersion => {
+                (Some("key delete k --only --yes"), format!("--force --only-key {id}"))
+            }
+        };
+        before.map(|line| self.run(line));
+        format!("backup restore @{backup} --recovery-key @recovery {options}")
+    }
+
+    fn versions(&self, key: &str) -> Vec<Value> {
+        self.json(&format!("key versions {key}"))["versions"].as_array().expect("versions").clone()
+    }
+
+    /// The id of the version with this label.
+    fn id(&self, key: &str) -> String {
+        let version = self.versions(key).into_iter().find(|version| version["label"] == key);
+        version.expect("a version")["id"].as_str().expect("an id").to_owned()
+    }
+
+    /// The keys and certificates that are called `k`, and the keys called `k.next`.
+    fn current_objects(&self) -> Vec<String> {
+        let (keys, certificates) = (self.json("key list"), self.json("certificate list"));
+        let all = [&keys["keys"], &certificates["certificates"]].map(|list| list.as_array().expect("a list"));
+        let is_current =
+            |one: &&Value| one["label"] == "k" || one["label"] == "k.next" && one["class"].is_string();
+        let current = all.into_iter().flatten().filter(is_current);
+        let mut current: Vec<_> = current.map(Value::to_string).collect();
+        current.sort();
+        current
+    }
+
+    /// Imports a certificate, which activates a pending version.
+    fn certify(&self, key: &str) {
+        self.run(&format!("certificate self-sign {key} --out @{key}.pem"));
+        self.run(&format!("certificate import @{key}.pem"));
+        std::fs::remove_file(self.folder.path().join(format!("{key}.pem"))).expect("the certificate");
+    }
+}
+
+#[test]
+fn a_key_pair_returns_to_its_state_in_the_backup() {
+    let host = Host::new();
+    host.run("key create k");
+    host.certify("k");
+    let (first, unrotated) = (host.id("k"), host.current_objects());
+    host.back_up("unrotated");
+    for kind in ALL {
+        host.run("key rotate k");
+        let (pending, backup) = (host.current_objects(), format!("{kind:?}"));
+        host.back_up(&backup);
+        host.certify("k.next");
+        host.run(&host.prepare(kind, &backup, &first));
+        assert_eq!(host.current_objects(), pending, "{kind:?}");
+
+        host.run("key rotate k --finish");
+        let restored = host.json(&host.prepare(kind, "unrotated", &first));
+        assert_eq!(host.current_objects(), unrotated, "{kind:?}");
+        let key = &restored["keys"][0];
+        assert_eq!(
+            (&key["active"], &key["label"], &key["suspended"]),
+            (&json!(first), &json!("k"), &json!([]))
+        );
+        host.run("crypto sign k --data x");
+    }
+    host.run("verify");
+}
+
+#[test]
+fn a_secret_key_returns_to_its_state_in_the_backup_and_dropped_versions_are_named() {
+    let host = Host::new();
+    host.run("key create k --type AES-256");
+    host.run("crypto encrypt k --data first --out @first");
+    let first = host.id("k");
+    host.back_up("unrotated");
+    for kind in ALL {
+        host.run("key rotate k");
+        let (pending, second, backup) = (host.current_objects(), host.id("k.next"), format!("{kind:?}"));
+        host.back_up(&backup);
+        host.run("key rotate k --finish");
+        host.run(&format!("crypto encrypt k --data second --out @{backup}.sealed"));
+        host.run(&host.prepare(kind, &backup, &second));
+        assert_eq!(host.current_objects(), pending, "{kind:?}");
+        assert_eq!(host.run(&format!("crypto decrypt k.next @{backup}.sealed")), "second", "{kind:?}");
+
+        host.run("key rotate k --finish");
+        let restored = host.json(&host.prepare(kind, "unrotated", &first));
+        let dropped =
+            if matches!(kind, Restore::Token | Restore::User) { json!([second]) } else { json!([]) };
+        assert_eq!(restored["dropped"], dropped, "{kind:?}");
+        assert_eq!(host.id("k"), first, "{kind:?}");
+        assert_eq!(host.run("crypto decrypt k @first"), "first", "{kind:?}");
+        host.run("crypto encrypt k --data x");
+    }
+}
+
+#[test]
+fn a_key_that_was_retired_as_stolen_comes_back_suspended() {
+    let host = Host::new();
+    host.run("key create k");
+    host.run("key rotate k");
+    let stolen = [host.id("k"), host.id("k.next")];
+    host.back_up("before");
+    for kind in ALL {
+        host.run("key rotate k --retire-now");
+        host.run("key resume k");
+        host.run("crypto sign k --data x");
+        let restored = host.json(&host.prepare(kind, "before", &stolen[0]));
+        assert_eq!(restored["keys"][0]["suspended"], json!(stolen), "{kind:?}");
+        assert!(host.fails("crypto sign k --data x").contains("suspended"), "{kind:?}");
+        assert!(host.fails("crypto sign k.next --data x").contains("suspended"), "{kind:?}");
+    }
+    host.run("key rotate k --retire-now");
+    let output = host.run(&host.prepare(Restore::Token, "before", ""));
+    assert!(output.contains(&format!("suspended {}", stolen[0])) && output.contains("\"k\""), "{output}");
+}
+
+#[test]
+fn a_stolen_version_is_remembered_across_restores() {
+    let host = Host::new();
+    host.run("key create k --type AES-256");
+    let first = host.id("k");
+    host.back_up("first");
+    host.run("key rotate k");
+    host.run("key rotate k --finish");
+    let second = host.id("k");
+    host.back_up("second");
+    host.run("key rotate k --retire-now");
+    let third = host.id("k");
+    host.run("crypto encrypt k --data third --out @sealed");
+    host.back_up("third");
+    for (backup, active) in [("first", &first), ("second", &second)] {
+        let restored = host.json(&host.prepare(Restore::Token, backup, ""));
+        assert_eq!(restored["keys"][0]["suspended"], json!([active]));
+    }
+    // A newer version from a later backup takes over.
+    host.run(&format!("backup restore @third --recovery-key @recovery --only-key {third}"));
+    assert_eq!(host.id("k"), third);
+    assert_eq!(host.run("crypto decrypt k @sealed"), "third");
+}
+
+#[test]
+fn a_retired_version_stays_retired_when_an_older_one_becomes_active() {
+    let host = Host::new();
+    host.run("key create k --type AES-256");
+    let first = host.id("k");
+    host.back_up("first");
+    host.run("key rotate k");
+    host.run("key rotate k --finish");
+    let second = host.id("k");
+    host.back_up("second");
+    host.run("key rotate k");
+    host.run("key rotate k --finish");
+    host.run(&format!("backup restore @second --recovery-key @recovery --force --only-key {second}"));
+    host.run(&host.prepare(Restore::DeletedVersion, "first", &first));
+    let states: Vec<_> =
+        host.versions("k").iter().map(|one| format!("{} {}", one["label"], one["state"])).collect();
+    assert_eq!(states, [r#""k" "in use""#, r#""k.v2" "replaced""#]);
+}
+
+#[test]
+fn locks_and_withdrawn_trust_outlive_a_restore() {
+    let host = Host::new();
+    host.run("key create k --type RSA-2048");
+    let keys = host.json("key list");
+    let public = keys["keys"].as_array().expect("keys").iter().find(|key| key["class"] == "public");
+    let public = public.expect("a public key")["id"].as_str().expect("an id");
+    let trust =
+        |value: bool| host.run(&format!("key set-attribute k --class public --name trusted --value {value}"));
+    let trusted = || host.json("key list --filter attr.trusted=true")["keys"].as_array().expect("keys").len();
+    trust(true);
+    host.back_up("before");
+    for kind in [Restore::Token, Restore::User] {
+        trust(true);
+        assert_eq!(trusted(), 1);
+        trust(false);
+        host.run("user lock user");
+        let restored = host.json(&host.prepare(kind, "before", ""));
+        assert_eq!(
+            (&restored["locked"], &restored["untrusted"]),
+            (&json!(["user"]), &json!([public])),
+            "{kind:?}"
+        );
+        assert!(host.fails("crypto sign k --data x").contains("locked"), "{kind:?}");
+        let output = host.run(&host.prepare(kind, "before", ""));
+        assert!(output.contains("user unlock user") && output.contains(public), "{kind:?}: {output}");
+        host.run("user unlock user");
+        assert_eq!(trusted(), 0, "{kind:?}");
+    }
+}
+
+#[test]
+fn a_restore_that_would_leave_only_locked_officers_is_refused() {
+    let host = Host::new();
+    host.back_up("before");
+    std::fs::write(host.folder.path().join("password"), pkcs11_tests::SO_PIN).expect("a file");
+    host.run("user create second --role CO --password-file @password");
+    host.run("--user second user lock so");
+    let restore = format!("--user second {}", host.prepare(Restore::Token, "before", ""));
+    assert!(host.fails(&restore).contains("user unlock so"));
+    host.run("--user second user unlock so");
+    host.run(&restore);
+}
