@@ -355,7 +355,9 @@ impl<'a> World<'a> {
         for key in keys {
             let id = self.hosts[0].member.places.id(&key).unwrap();
             let whole = self.same(id, seed).unwrap();
-            let is_object = whole.record.header.kind == Kind::Object && !leaves_something(&whole);
+            let is_counter = strongroom::token::records::client::is_record(&whole.record.header);
+            let is_object =
+                whole.record.header.kind == Kind::Object && !leaves_something(&whole) && !is_counter;
             if is_object && !self.former.contains(&id) {
                 objects.insert(id);
             }

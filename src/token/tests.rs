@@ -80,6 +80,12 @@ pub fn insert(token: &Token, access: Access<'_>, object: Object) -> Result<Handl
     token.insert_all(access, vec![object], &|| Note::of(Event::Generate)).map(|handles| handles[0])
 }
 
+/// The headers of all objects. Logout counters are records of the same kind, but no objects.
+fn objects(store: &Store) -> Vec<crate::store::Header> {
+    let all = store.list(crate::store::Kind::Object).unwrap();
+    all.into_iter().filter(|header| !records::client::is_record(header)).collect()
+}
+
 /// The processor time of this thread, which does not count other work on the machine.
 pub fn processor_time() -> std::time::Duration {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);

@@ -156,8 +156,8 @@ fn a_pin_with_an_unknown_name_locks_nobody() {
     let house = House::new();
     let token = house.process();
     for (role, name) in [(Role::User, "user"), (Role::Officer, "so")] {
-        for _ in 0..10 {
-            let refused = house.process().log_in(role, None, b"web:secret");
+        for guess in 0..10 {
+            let refused = house.process().log_in(role, None, format!("web:secret-{guess}").as_bytes());
             assert_eq!(refused.err(), Some(Error::PinIncorrect));
         }
         let user = token.user(name).unwrap().unwrap();
@@ -167,6 +167,10 @@ fn a_pin_with_an_unknown_name_locks_nobody() {
     // user's own name before it, it always is.
     let user = login(&token, Role::User, "user");
     token.set_pin(access(&user), b"pw-user", b"user:horse:correct").unwrap();
+    for guess in 0..house.config.max_failures {
+        token.log_in(Role::User, None, b"horse:correct").unwrap();
+        assert!(token.log_in(Role::User, None, format!("horse:{guess}").as_bytes()).is_err());
+    }
     assert_eq!(token.log_in(Role::User, None, b"horse:correct").err(), Some(Error::PinIncorrect));
     token.log_in(Role::User, None, b"user:horse:correct").unwrap();
     let fresh = House::new();

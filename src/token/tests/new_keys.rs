@@ -25,8 +25,7 @@ fn given(token: &Token, name: &str) -> bool {
 
 /// The versions of all objects, which show what was encrypted again.
 fn versions(token: &Token) -> BTreeMap<Id, u64> {
-    let headers = token.store().unwrap().list(Kind::Object).unwrap();
-    headers.into_iter().map(|header| (header.id, header.version)).collect()
+    objects(&token.store().unwrap()).into_iter().map(|header| (header.id, header.version)).collect()
 }
 
 /// All encrypted data keys, as they lie in the file.

@@ -109,8 +109,8 @@ impl<'a> Thief<'a> {
 
     /// How many private objects the attacker can open, and how many there are.
     pub fn opens(&self) -> (usize, usize) {
-        let headers = self.store.list(Kind::Object).unwrap();
-        let private: Vec<_> = headers.into_iter().filter(|header| header.owner != Id::NONE).collect();
+        let private: Vec<_> =
+            objects(self.store).into_iter().filter(|header| header.owner != Id::NONE).collect();
         let opens = |header: &&crate::store::Header| {
             let record = self.store.load(Kind::Object, header.id).unwrap().unwrap();
             let data_keys = self.data_keys(header.id);
