@@ -12,7 +12,8 @@ if /i "%~1"=="remove" goto remove
 
 rem Any user may make a folder in ProgramData, and its configuration would say where passwords go.
 if not exist "%data%" goto folders
-if exist "%programs%" goto files
+rem Only an update trusts that folder: after `install remove`, somebody may have deleted it and made another.
+if exist "%programs%\strongroom.exe" goto files
 echo %data% is there already. Move it away, and bring its files back afterwards if they are yours.
 exit /b 1
 
