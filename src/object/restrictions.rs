@@ -239,13 +239,9 @@ impl Restrictions {
         self.in_force(Stricter::Less, subject) == Some(&[0])
     }
 
-    /// A rotation put a version in its place. `at_once`: no earlier one signs any more, not even for a day.
-    pub fn put_in_place(&mut self, speaker: Speaker, number: u64, version: Name, at_once: bool) {
-        if at_once {
-            self.replace_at_once(speaker, ActiveVersion { number, id: version }, true);
-        } else {
-            self.say_place(speaker, number, version, self.place().map_or(0, |place| place.ended));
-        }
+    /// A pending version became active. The version before it has a grace period.
+    pub fn finish_rotation(&mut self, speaker: Speaker, active: ActiveVersion) {
+        self.say_place(speaker, active.number, active.id, self.place().map_or(0, |place| place.ended));
     }
 
     fn say_place(&mut self, speaker: Speaker, number: u64, version: Name, ended: u64) {
@@ -303,6 +299,14 @@ impl Restrictions {
         rule.and_then(|rule| self.value(rule, version)) == Some(&[1])
     }
 
+    /// Gives a key the last day that its owner set for this version, if there is one.
+    pub fn apply_last_day(&self, object: &mut Object, id: Name) {
+        let subject = Subject { kind: CKA_END_DATE, user: ALL, version: id };
+        if let Some(last) = self.in_force(Stricter::Less, subject).filter(|last| !last.is_empty()) {
+            set(object, CKA_END_DATE, last);
+        }
+    }
+
     /// A version of the key as it may be used. `id`: its CKA_UNIQUE_ID.
     pub fn apply(&self, object: &mut Object, id: Name) {
         for rule in RULES {
@@ -336,7 +340,7 @@ impl Restrictions {
     /// The stored form. Form 1 (1 byte), the number of authors (4), then for each its id (16) and last number (8). Then
     /// for each statement the attribute (8), user (16), version (16), author (16), number (8), the length (1) and bytes
     /// of the value, and the number (4) and ids (16) of the versions that are excepted. A value is 1 or 0, a day, or what
-    /// [`Restrictions::put_in_place`] or `history.rs` writes.
+    /// [`Restrictions::say_place`] or `history.rs` writes.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = vec![1];
         out.extend_from_slice(&(self.heard.len() as u32).to_le_bytes());

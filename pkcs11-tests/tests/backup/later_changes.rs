@@ -232,6 +232,50 @@ fn a_retired_version_stays_retired_when_an_older_one_becomes_active() {
 }
 
 #[test]
+fn a_key_of_aws_kms_that_was_rotated_routinely_is_not_suspended() {
+    let host = Host::new();
+    host.run("kms create-store pay --region eu-central-1");
+    host.run("kms add-key pay k");
+    let key = host.json("key list")["keys"]
+        .as_array()
+        .expect("keys")
+        .iter()
+        .find_map(|key| (key["type"] == "aes").then(|| key["id"].as_str().expect("an id").to_owned()));
+    let id = key.expect("the store's key");
+    host.back_up("before");
+    assert_eq!(host.json(&format!("key rotate {id}"))["waits"], false);
+    let restored = host.json(&host.prepare(Restore::User, "before", ""));
+    assert_eq!((&restored["keys"][0]["active"], &restored["keys"][0]["suspended"]), (&json!(id), &json!([])));
+    host.run(&format!("crypto encrypt {id} --data x"));
+}
+
+#[test]
+fn the_newest_retired_version_can_be_rotated_when_the_active_one_is_deleted() {
+    for (kind, operation) in [("P-256", "sign"), ("AES-256", "encrypt")] {
+        let host = Host::new();
+        host.run(&format!("key create k --type {kind}"));
+        host.run("key rotate k --retire-now");
+        host.run("key rotate k --retire-now");
+        if kind == "P-256" {
+            host.certify("k");
+        }
+        host.fails("key rotate k.v2");
+        host.run("key delete k --only --yes");
+        host.fails("key rotate k.v1");
+        host.back_up("without");
+        let output = host.run(&host.prepare(Restore::Token, "without", ""));
+        assert!(output.contains("has no active version"), "{output}");
+
+        let rotated = host.json("key rotate k.v2");
+        assert_eq!((&rotated["key"], &rotated["version"]), (&json!("k"), &json!(4)), "{kind}");
+        host.run(&format!("crypto {operation} k --data x"));
+        host.fails(&format!("crypto {operation} k.v2 --data x"));
+        // The deleted version's public key and certificate no longer have the name.
+        assert_eq!(host.current_objects().len(), if kind == "P-256" { 2 } else { 1 });
+    }
+}
+
+#[test]
 fn locks_and_withdrawn_trust_outlive_a_restore() {
     let host = Host::new();
     host.run("key create k --type RSA-2048");

@@ -99,8 +99,8 @@ fn an_ended_share_stays_ended() {
 #[test]
 fn of_two_rotations_one_is_in_place() {
     let (mut here, mut there) = (Restrictions::default(), Restrictions::default());
-    here.put_in_place(speaker(1), 2, VERSIONS[1], true);
-    there.put_in_place(speaker(2), 2, VERSIONS[2], false);
+    here.replace_at_once(speaker(1), ActiveVersion { number: 2, id: VERSIONS[1] }, true);
+    there.finish_rotation(speaker(2), ActiveVersion { number: 2, id: VERSIONS[2] });
     let both = joined(&here, &there);
     let states = [(1, 0), (2, 1), (2, 2)].map(|(number, version): (u64, usize)| {
         let mut object = key(&Restrictions::default(), 1);

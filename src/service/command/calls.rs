@@ -258,6 +258,11 @@ calls! {
 
     fn rotate(key: Handle) -> Rotated = |here| here.run(|token, access| token.rotate(access, key));
 
+    /// As `rotate`, for a key that is not suspected to be compromised. Older services lack this call.
+    fn rotate_routinely(key: Handle) -> Rotated = |here| {
+        here.run(|token, access| token.rotate_routinely(access, key))
+    };
+
     fn prepare_rotation(key: Handle) -> Rotated = |here| {
         here.run(|token, access| token.prepare_rotation(access, key))
     };

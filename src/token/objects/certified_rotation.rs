@@ -160,7 +160,7 @@ impl Token {
                 }
                 // What was said meanwhile of the old version holds for the one that follows it.
                 restrictions::keep(&version::without_past_end(key.object(), day(0)), &mut object);
-                follow(change, &old.key, (&object, one.header.id), Some(false))?;
+                follow(change, &old.key, (&object, one.header.id), None)?;
                 rewrite(change, login, one, &object, std::slice::from_ref(&users))?;
             }
             Ok(())

@@ -232,7 +232,12 @@ impl Token {
     }
 
     /// What was said of a key, if anything.
-    fn restrictions(&self, store: &Store, object: &Object, id: Id) -> Result<Option<Restrictions>> {
+    pub(super) fn restrictions(
+        &self,
+        store: &Store,
+        object: &Object,
+        id: Id,
+    ) -> Result<Option<Restrictions>> {
         let Some(series) = series(object, id) else { return Ok(None) };
         let id = place(series);
         if !self.all_restrictions(store)?.contains(&id) {

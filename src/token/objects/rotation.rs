@@ -10,6 +10,7 @@
 mod pairing;
 mod pending;
 pub(in crate::token) mod undecrypted;
+mod without_active;
 
 use crate::audit::{Event, Note, time};
 use crate::config::Allowed;
@@ -21,6 +22,7 @@ use crate::object::attribute::{
     CKA_STRONGROOM_MADE_AT, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_SERIES, CKA_STRONGROOM_SUSPENDED,
     CKA_STRONGROOM_VERSION,
 };
+use crate::object::restrictions::ActiveVersion;
 use crate::object::template::{Draft, Origin};
 use crate::object::{Object, Template, Value, version};
 use crate::store::{Change, Header, Id, Kind, ReadRecords};
@@ -38,8 +40,9 @@ use std::time::{Duration, SystemTime};
 /// Where a new version begins.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(in crate::token) enum Begins {
-    /// In the place of the old version, which retires.
-    InPlace,
+    /// In the place of the old version, which retires at once. `compromised`: because others may know it, so a restore
+    /// must not put it back into use.
+    InPlace { compromised: bool },
     /// Beside the old version, under a label of its own.
     Beside,
 }
@@ -173,13 +176,19 @@ fn next_pair(
 impl Token {
     /// Puts a new version of the caller's private or secret key in its place, together with its public half.
     ///
-    /// * `ActionProhibited`: the key is not the caller's or not in the file, or a newer version took its place already.
+    /// * `ActionProhibited`: the key is not the caller's or not in the file, or a newer version took its place and still
+    ///   exists.
     /// * `KeyTypeInconsistent`: it is a public key.
     /// * `KeySizeRange`: keys of this size are not made any more.
     /// * `AttributeReadOnly`: what the old version could still do afterwards does not go with what it did before
     ///   ([`attacks::may_become`]).
     pub fn rotate(&self, access: Access<'_>, key: Handle) -> Result<Rotated> {
-        self.new_version(access, key, Begins::InPlace)
+        self.new_version(access, key, Begins::InPlace { compromised: true })
+    }
+
+    /// As [`Token::rotate`], for a key that is not suspected to be compromised.
+    pub fn rotate_routinely(&self, access: Access<'_>, key: Handle) -> Result<Rotated> {
+        self.new_version(access, key, Begins::InPlace { compromised: false })
     }
 
     pub(in crate::token) fn new_version(
@@ -202,7 +211,12 @@ impl Token {
         let login = access.login.ok_or(Error::UserNotLoggedIn)?;
         let found = found.ok_or(Error::ActionProhibited)?;
         if version::is_retired(key.object()) {
-            return Err(Error::ActionProhibited.because("a newer version took the place of this one"));
+            return match begins {
+                Begins::InPlace { compromised } => self.rotate_without_active(access, found, compromised),
+                Begins::Beside => {
+                    Err(Error::ActionProhibited.because("a newer version took the place of this one"))
+                }
+            };
         }
         let family = self.own_family(access, key.object())?;
         let is_later = |one: &&Opened| version::number(one.key.object()) > version::number(key.object());
@@ -215,15 +229,18 @@ impl Token {
             }
             (Begins::Beside, Some(next)) => return self.rotated(access, next),
             (Begins::Beside, None) => {}
-            (Begins::InPlace, _) => {
+            (Begins::InPlace { .. }, _) => {
                 attacks::may_become(self.allowed(), key.object(), &version::retired(key.object()))?;
             }
         }
-        // The number of a version that waits is not used again.
-        let number = 1 + family.iter().map(|one| version::number(one.key.object())).max().unwrap_or(1);
         let from = found.header.id;
+        // Neither the number of a pending version is used again, nor that of an active one that was deleted or dropped.
+        let recorded =
+            self.restrictions(&*self.store()?, key.object(), from)?.map_or(1, |said| said.highest_number());
+        let number =
+            1 + family.iter().map(|one| version::number(one.key.object())).fold(recorded.max(1), u64::max);
         let (mut steps, mut replaced) = self.steps(access, login, found, &key)?;
-        if begins == Begins::InPlace {
+        if begins != Begins::Beside {
             replaced.extend(self.certificates(access, &key)?);
             // Whoever could use this version could also use the one that waits, and one that still signs.
             let works = |one: &Opened| {
@@ -238,8 +255,8 @@ impl Token {
             step.new.set(CKA_STRONGROOM_VERSION, Value::Ulong(number));
             match begins {
                 // The old version keeps its CKA_ID: see `version::retired_at_once`.
-                Begins::InPlace if key.class() == CKO_SECRET_KEY => {}
-                Begins::InPlace => version::take_id(&mut step.new, key.object()),
+                Begins::InPlace { .. } if key.class() == CKO_SECRET_KEY => {}
+                Begins::InPlace { .. } => version::take_id(&mut step.new, key.object()),
                 Begins::Beside => {
                     replaced.clear();
                     let mut label = step.new.bytes(CKA_LABEL).to_vec();
@@ -278,7 +295,7 @@ impl Token {
         let [Step { old: Some(old), id, new }, ..] = steps else { return Err(Error::GeneralError) };
         self.write(&*self.store()?, Durable::AsConfigured, |change| {
             change.audit(access.login, note)?;
-            follow(change, old, (new, *id), (begins == Begins::InPlace).then_some(true))?;
+            follow(change, old, (new, *id), Some(begins))?;
             let number = version::number(old.key.object());
             replaced.iter().try_for_each(|one| replace(change, login, one, number))?;
             steps.iter().try_for_each(|step| step.store(change, login, begins))
@@ -316,16 +333,19 @@ impl Token {
 }
 
 /// Says in the key's restrictions that a new version follows an old one. So all earlier versions are replaced, also one
-/// that comes back from a backup. `in_place`: the new version takes the place now; and whether earlier ones end at once.
+/// that comes back from a backup. `begins`: how the new version was created just now; `None` if a pending one becomes active.
 pub(super) fn follow(
     change: &mut Change<'_>,
     old: &Opened,
     (new, id): (&Object, Id),
-    in_place: Option<bool>,
+    begins: Option<Begins>,
 ) -> Result<()> {
     restrictions::say(change, (new, id), |said, speaker| {
-        if let Some(at_once) = in_place {
-            said.put_in_place(speaker, version::number(new), id.0, at_once);
+        let active = ActiveVersion { number: version::number(new), id: id.0 };
+        match begins {
+            Some(Begins::InPlace { compromised }) => said.replace_at_once(speaker, active, compromised),
+            Some(Begins::Beside) => {}
+            None => said.finish_rotation(speaker, active),
         }
         said.follow(speaker, old.header.id.0, id.0);
         said.agree(speaker, new, id.0);
@@ -385,7 +405,7 @@ impl Step {
             shared = sharers(change, &old.header)?;
             let object = old.key.object();
             let next = match begins {
-                Begins::InPlace => version::retired_at_once(object),
+                Begins::InPlace { .. } => version::retired_at_once(object),
                 Begins::Beside => version::followed(object),
             };
             rewrite(change, login, old, &next, &[])?;

@@ -130,7 +130,7 @@ impl Token {
 
     /// The public keys of a private key that belong to the caller, retired ones included; the one with the same CKA_ID
     /// comes first. Public keys that other users made of it stay as they are.
-    fn all_public_halves(&self, access: Access<'_>, private: &Key) -> Result<Vec<Opened>> {
+    pub(super) fn all_public_halves(&self, access: Access<'_>, private: &Key) -> Result<Vec<Opened>> {
         let object = private.object();
         let value = version::shared_value(private.key_type());
         let same = |kind| (kind, Value::Bytes(object.bytes(kind).to_vec()));

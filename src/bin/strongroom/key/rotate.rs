@@ -44,11 +44,7 @@ impl Rotate {
         let found = the_one(session, &self.key)?;
         key_stores::must_not_be_credentials(session, found)?;
         if is(session, found, CKA_STRONGROOM_RETIRED)? {
-            return Err(Failure::new(format!(
-                "A newer version took the place of {}; nothing was changed.",
-                self.key
-            ))
-            .next(format!("rotate the active version: `strongroom key versions {}`.", self.key)));
+            return self.rotate_retired(session, found);
         }
         if let Some(before) = session.predecessor(found)? {
             let (key, before) = (&self.key, text(session, before, CKA_LABEL)?);
@@ -74,10 +70,29 @@ impl Rotate {
             // Also if the token has a certificate for it: any user can make one.
             Some(_) => Session::prepare_rotation,
             None if self.keeps_its_place(session, found)? => Session::prepare_rotation,
-            None => Session::rotate,
+            None => rotate_routinely,
         };
         let rotated = rotate(session, found).map_err(|error| self.failure(error))?;
         rotation_answer(session, found, &rotated)
+    }
+
+    /// The newest retired version can be rotated if the active one was deleted. The token refuses any other.
+    fn rotate_retired(&self, session: &Session, retired: Handle) -> Outcome {
+        let rotated = match self {
+            Rotate { finish: true, .. } => Err(Error::ActionProhibited),
+            Rotate { retire_now: true, .. } => session.rotate(retired),
+            _ => rotate_routinely(session, retired),
+        };
+        let key = &self.key;
+        match rotated {
+            Ok(rotated) => rotation_answer(session, retired, &rotated),
+            Err(Error::ActionProhibited) => {
+                Err(Failure::new(format!("A newer version took the place of {key}; nothing was changed.")).next(format!(
+                    "rotate the active version, or the newest one if none is active: `strongroom key versions {key}`."
+                )))
+            }
+            Err(error) => Err(self.failure(error)),
+        }
     }
 
     /// The failure for a secret key with a pending version. A timer that repeats the command must notice that it rotates
@@ -121,6 +136,13 @@ impl Rotate {
             }
             other => refused(other, &self.key),
         }
+    }
+}
+
+fn rotate_routinely(session: &Session, key: Handle) -> Result<Rotated, Error> {
+    match session.rotate_routinely(key) {
+        Err(Error::FunctionNotSupported) => session.rotate(key),
+        result => result,
     }
 }
 
