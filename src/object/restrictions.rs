@@ -11,10 +11,12 @@
 //! To add a restriction: a row in [`RULES`].
 
 mod history;
+mod own_values;
 #[cfg(test)]
 mod tests;
 
 pub use history::ActiveVersion;
+pub use own_values::{has_liftable, impose};
 
 use super::attribute::{
     AttributeType, CKA_STRONGROOM_AUDIT_USE, CKA_STRONGROOM_SHARED_WITH, CKA_STRONGROOM_SUSPENDED,
@@ -22,6 +24,7 @@ use super::attribute::{
 };
 use super::{Object, Template, Value, version};
 use cryptoki_sys::*;
+use own_values::WRITTEN_TO_VERSIONS;
 use std::collections::BTreeMap;
 
 /// The id of a user, a version or a host.
@@ -136,6 +139,11 @@ struct Statement {
     except: Vec<Name>,
 }
 
+/// What a new statement's list of exceptions begins with.
+fn new_exceptions(kind: AttributeType) -> Vec<Name> {
+    is_one(kind).then_some(WRITTEN_TO_VERSIONS).into_iter().collect()
+}
+
 /// The host that speaks, and its time in milliseconds. A host whose file was put back does not count from the same
 /// number again, because time went on.
 #[derive(Clone, Copy, Debug)]
@@ -162,14 +170,17 @@ impl Restrictions {
         self.statements.sort_unstable();
     }
 
-    /// What counts for a version, if anything was said. `subject`: without a version, what was said of all.
-    fn in_force(&self, stricter: Stricter, subject: Subject) -> Option<&[u8]> {
+    /// The statements that apply to a version. `subject`: without a version, those about all.
+    fn statements_for(&self, subject: Subject) -> impl Iterator<Item = &Statement> {
         let all = Subject { version: ALL, ..subject };
-        let is_meant = |one: &&Statement| {
+        self.statements.iter().filter(move |one| {
             one.subject == subject || one.subject == all && !one.except.contains(&subject.version)
-        };
-        let values = self.statements.iter().filter(is_meant).map(|one| &one.value[..]);
-        values.reduce(|one, other| stricter.of(one, other))
+        })
+    }
+
+    /// The strictest value that applies to a version, if anything was said.
+    fn in_force(&self, stricter: Stricter, subject: Subject) -> Option<&[u8]> {
+        self.statements_for(subject).map(|one| &one.value[..]).reduce(|one, other| stricter.of(one, other))
     }
 
     fn is_about(&self, kind: AttributeType, user: Name) -> bool {
@@ -179,7 +190,7 @@ impl Restrictions {
     /// A value for all versions, also for those that other hosts make meanwhile or that come back from a backup.
     fn say_of_all(&mut self, speaker: Speaker, (kind, user): (AttributeType, Name), value: &[u8]) {
         self.statements.retain(|one| (one.subject.kind, one.subject.user) != (kind, user));
-        self.add(speaker, Subject::of_all(kind, user), value, Vec::new());
+        self.add(speaker, Subject::of_all(kind, user), value, new_exceptions(kind));
     }
 
     /// Says again what was said of all versions and `is_meant`, with an exception for this one.
@@ -203,7 +214,7 @@ impl Restrictions {
         self.except(speaker, version, |one| (one.subject.kind, one.subject.user) == (kind, user));
         let subject = Subject { kind, user, version };
         self.statements.retain(|one| one.subject != subject);
-        self.add(speaker, subject, value, Vec::new());
+        self.add(speaker, subject, value, new_exceptions(kind));
     }
 
     /// A new version follows an old one, and is not restricted where that was not.
@@ -219,6 +230,7 @@ impl Restrictions {
     }
 
     /// An owner changed attributes of a key. `version`: `None` for all versions, or the id of the one that was meant.
+    /// The caller writes the changes to those versions, too.
     pub fn change(&mut self, speaker: Speaker, changes: &Template, version: Option<Name>) {
         for (kind, value) in changes.iter().filter(|(kind, _)| is_one(*kind)) {
             self.say(speaker, (*kind, ALL), version, &value.to_c());

@@ -12,7 +12,7 @@ use super::restore::Restored;
 use crate::audit::Event;
 use crate::error::Result;
 use crate::object::restrictions::{ActiveVersion, Restrictions};
-use crate::store::{Change, Id, Kind, ReadRecords, RecordRow, Store};
+use crate::store::{Change, Header, Id, Kind, ReadRecords, RecordRow, Store};
 use crate::token::audit::entries;
 use crate::token::objects::{restrictions, sharing};
 use crate::token::records::object::series_term;
@@ -214,6 +214,7 @@ impl<'a> ActiveVersions<'a> {
         let all: BTreeSet<Id> =
             rotated.map(|(series, _)| series).chain(self.before.keys()).copied().collect();
         let (scopes, mut changed) = (scopes(change)?, Vec::new());
+        self.mark_outdated_attributes(change, &scopes, &is_restored)?;
         for series in all {
             let after = versions(change, &scopes, series)?;
             let restored: BTreeMap<Id, bool> =
@@ -227,6 +228,26 @@ impl<'a> ActiveVersions<'a> {
             changed.extend(key.record(change, &after, result)?);
         }
         Ok(changed)
+    }
+
+    /// Where an owner changed restrictions after the backup, the restored attributes are older than the restrictions record,
+    /// whichever build wrote them.
+    fn mark_outdated_attributes(
+        &self,
+        change: &mut Change<'_>,
+        scopes: &[Id],
+        is_restored: impl Fn(Id) -> bool,
+    ) -> Result<()> {
+        let none = Restrictions::default();
+        for (series, said) in restrictions::by_series(change, &restrictions::rows(change)?)? {
+            if !said.changed_since(self.in_backup.get(&series).unwrap_or(&none)) {
+                continue;
+            }
+            for header in headers(change, scopes, series)?.iter().filter(|header| is_restored(header.id)) {
+                change.add_terms(header.id, header.owner, &[restrictions::reconciled_term()])?;
+            }
+        }
+        Ok(())
     }
 }
 
@@ -318,7 +339,15 @@ pub(super) fn scopes(records: &impl ReadRecords) -> Result<Vec<Id>> {
 
 /// The stored versions of a key, and whether each one's own record is retired.
 fn versions(change: &Change<'_>, scopes: &[Id], series: Id) -> Result<BTreeMap<Id, bool>> {
+    Ok(headers(change, scopes, series)?
+        .iter()
+        .map(|header| (header.id, sharing::is_retired(header)))
+        .collect())
+}
+
+/// The headers of a key's versions, some of them twice.
+fn headers(change: &Change<'_>, scopes: &[Id], series: Id) -> Result<Vec<Header>> {
     let mut headers = change.find(Kind::Object, scopes, &[series_term(series)])?;
     headers.extend(change.load(Kind::Object, series)?.map(|first| first.header));
-    Ok(headers.iter().map(|header| (header.id, sharing::is_retired(header))).collect())
+    Ok(headers)
 }

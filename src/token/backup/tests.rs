@@ -4,6 +4,7 @@ mod damage;
 mod keys;
 mod making;
 mod merges;
+mod older_builds;
 mod resets;
 mod restores;
 mod schedules;

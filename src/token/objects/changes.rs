@@ -1,7 +1,8 @@
 //! How objects change: attributes, suspension, owner and sharers.
 //!
 //! What an owner says of a key holds for all its versions: restrictions by the record that they share
-//! (`restrictions.rs`), owner and sharers by a new version of each record. Everything else, a label for example, is one
+//! (`restrictions.rs`) and, for older builds, by each version's attributes; owner and sharers by a new version of each
+//! record. Everything else, a label for example, is one
 //! version's. A session may also change one version alone ([`Token::change_one_version`]).
 
 use super::rotation::{self, rewrite};
@@ -13,11 +14,11 @@ use crate::mechanism::Key;
 use crate::object::attribute::{
     AttributeType, CKA_STRONGROOM_GIVEN_BY, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_SUSPENDED,
 };
-use crate::object::restrictions::is_one;
-use crate::object::{Object, Template, Value, rules, template};
-use crate::store::{Change, Id, ReadRecords};
+use crate::object::restrictions::{has_liftable, impose, is_one};
+use crate::object::{Object, Template, Value, rules, template, version};
+use crate::store::{BodyKey, Change, Id, Kind, ReadRecords};
 use crate::token::policy::{Operation, attacks};
-use crate::token::records::login::still_good;
+use crate::token::records::login::{open_data_key, still_good};
 use crate::token::records::object::Opened;
 use crate::token::transaction::Durable;
 use crate::token::{Access, Handle, Login, TRIES, Token, policy};
@@ -101,6 +102,51 @@ fn write_next(
         }
     }
     rewrite(change, login, found, &object, holder_changes)
+}
+
+fn is_retired_version(object: &Object) -> bool {
+    version::is_versioned(object) && version::is_retired(object)
+}
+
+/// An object as its own record has it, without the restrictions record.
+fn stored(change: &Change<'_>, login: &Login, found: &Opened) -> Result<Object> {
+    let changed = || Error::FunctionFailed.because("the key was changed meanwhile");
+    let id = found.header.id;
+    let record = change.load(Kind::Object, id)?.filter(|now| now.header.version == found.header.version);
+    let record = record.ok_or_else(changed)?;
+    if record.header.owner == Id::NONE {
+        return Object::decode(&change.open_body(&record, BodyKey::Seal)?);
+    }
+    let data_key = open_data_key(login, id, &change.load_key(id, login.user)?.ok_or_else(changed)?)?;
+    Object::decode(&change.open_body(&record, BodyKey::Data(&data_key))?)
+}
+
+/// A retired version's own last day can never be extended, so a date that was set for the whole key must not be stored there.
+fn keep_last_day(stored: &Object, object: &mut Object) {
+    match stored.get(CKA_END_DATE) {
+        Some(date) => object.set(CKA_END_DATE, date.clone()),
+        None => drop(object.take(CKA_END_DATE)),
+    }
+}
+
+/// Writes a change to another version of the key, or to one of its public keys or certificates.
+fn write_other(change: &mut Change<'_>, login: &Arc<Login>, other: &Opened, wish: &Wish<'_>) -> Result<()> {
+    let mut object = other.key.object().clone();
+    if version::is_versioned(&object) {
+        let stored = stored(change, login, other)?;
+        impose(&wish.restrictions(), &mut object);
+        let is_pending = !version::is_retired(&object);
+        if !is_pending {
+            keep_last_day(&stored, &mut object);
+        }
+        // Another host may be activating the pending version. If this write won that conflict, no version would have the
+        // key's name.
+        let may_conflict = is_pending && change.member_id().is_some() && !has_liftable(&stored);
+        if wish.holder_changes.is_empty() && (object == stored || may_conflict) {
+            return Ok(());
+        }
+    }
+    write_next(change, login, (other, object), wish.holder_changes)
 }
 
 impl Token {
@@ -191,7 +237,7 @@ impl Token {
             others.clear();
         }
         match wish.holder_changes {
-            [] => others.clear(),
+            [] if said.is_empty() => others.clear(),
             [.., HolderChange::Give(_)] => {
                 others.extend(self.belongings(access, others.iter().chain([&found]))?);
             }
@@ -213,14 +259,16 @@ impl Token {
                 let note = all.iter().fold(note.object(id), |note, other| note.object(Id(*other)));
                 change.audit(access.login, note)?;
             }
-            // What changes nothing here may change something on another host. For a suspension, the restrictions do that.
+            // An older build may have resumed a key in its own attributes only, so its record is written in any case.
             let only_suspends = wish.holder_changes.is_empty() && wish.changes.is_empty();
-            if !only_suspends || object != *found.key.object() {
+            if !only_suspends || object != *found.key.object() || version::is_versioned(&object) {
+                let mut object = object;
+                if wish.changes.iter().all(|(kind, _)| *kind != CKA_END_DATE) && is_retired_version(&object) {
+                    keep_last_day(&stored(change, login, &found)?, &mut object);
+                }
                 write_next(change, login, (&found, object), wish.holder_changes)?;
             }
-            others.iter().try_for_each(|other| {
-                write_next(change, login, (other, other.key.object().clone()), wish.holder_changes)
-            })
+            others.iter().try_for_each(|other| write_other(change, login, other, wish))
         })?;
         let mut index = self.index_for_change();
         if !said.is_empty() || !wish.holder_changes.is_empty() {

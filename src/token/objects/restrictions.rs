@@ -7,11 +7,12 @@
 //!
 //! Its body is the id of the key's first version, and then [`Restrictions::encode`].
 //!
-//! Builds before this one carry these records along, and go by the key's own attributes.
+//! Older builds carry these records along, and go by the key's own attributes. A stricter attribute that such a build wrote
+//! wins over the record: see [`reconciled_term`].
 
 use crate::error::{Error, Result};
 use crate::object::attribute::CKA_STRONGROOM_RETIRED;
-use crate::object::restrictions::{Restrictions, Speaker};
+use crate::object::restrictions::{Restrictions, Speaker, has_liftable};
 use crate::object::{Object, version};
 use crate::store::{BodyKey, Change, Header, Id, Kind, ReadRecords, Record, RecordRow, Store, Term};
 use crate::token::records::host;
@@ -51,6 +52,20 @@ fn place(series: Id) -> Id {
 /// called otherwise than its own record says, so every search looks at it. The owner's next change ends this.
 pub fn returned_term() -> Term {
     (CKA_STRONGROOM_RETIRED, b"returned".to_vec())
+}
+
+/// Marks a key whose own attributes hold no restriction that the record is unaware of, so that the record decides. Each write
+/// replaces a key's terms, so the mark disappears when an older build changes the key.
+pub fn reconciled_term() -> Term {
+    (CKA_STRONGROOM_RETIRED, b"reconciled".to_vec())
+}
+
+/// Whether a key that is about to be written gets [`reconciled_term`]. A key without restrictions of its own needs none.
+pub fn is_reconciled(change: &Change<'_>, header: &Header, object: &Object) -> Result<bool> {
+    let Some(series) = series(object, header.id).filter(|_| has_liftable(object)) else { return Ok(false) };
+    let said = Said::load(change, place(series))?;
+    let is_stricter = said.is_some_and(|(_, said)| said.restrictions.is_exceeded_by(object, header.id.0));
+    Ok(!is_stricter || change.has_term(header.id, header.owner, &reconciled_term())?)
 }
 
 /// Whether this is the id of restrictions.
@@ -258,7 +273,12 @@ impl Token {
         if login.filter(is_shared).is_some_and(|login| said.is_ended(login.user.0, header.id.0)) {
             return Ok(None);
         }
-        said.apply(&mut object, header.id.0);
+        let id = header.id;
+        if said.is_exceeded_by(&object, id.0) && !store.has_term(id, header.owner, &reconciled_term())? {
+            said.apply_keeping_stricter(&mut object, id.0);
+        } else {
+            said.apply(&mut object, id.0);
+        }
         Ok(Some(object))
     }
 

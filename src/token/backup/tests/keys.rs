@@ -3,6 +3,7 @@
 use super::*;
 use crate::config::ResetPolicy;
 use crate::store::ReadRecords;
+use crate::token::records::client::{count_logout, logouts_of};
 use cryptoki_sys::*;
 
 /// The user chooses a password, which brings new keys. It is the same one again, unless `password` says another.
@@ -172,10 +173,11 @@ fn trust_that_ended_stays_ended() {
     let restored = site.bring_back(&token, &file, What::Key(id), false).unwrap();
     assert!(trusted_again(&token, &alice) && restored.returned.objects[0].trusted, "nobody ended it");
     token.trust(access(&boss), id, false).unwrap();
-    for what in [What::Key(id), What::User("alice")] {
+    for what in [What::Key(id), What::User("alice"), What::Whole] {
         let restored = site.bring_back(&token, &file, what, true).unwrap();
+        assert_eq!(restored.notices.untrusted, [id.to_string()], "{what:?}");
         assert!(!trusted_again(&token, &person(&token, "alice")), "{what:?}");
-        assert!(!restored.returned.objects[0].trusted, "{what:?}");
+        assert!(restored.returned.objects.iter().all(|object| !object.trusted), "{what:?}");
     }
     whole(&token);
 }
@@ -183,4 +185,37 @@ fn trust_that_ended_stays_ended() {
 fn trusted_again(token: &Token, login: &Arc<Login>) -> bool {
     let found = token.find(access(login), &named("wrapping")).unwrap()[0];
     token.object(access(login), found).unwrap().object().flag(CKA_TRUSTED)
+}
+
+#[test]
+fn logout_counters_never_fall() {
+    let site = Site::new();
+    let token = &site.house.process();
+    let alice = person(token, "alice");
+    insert(token, access(&alice), key("k", true)).unwrap();
+    let (user, id) = (alice.user, id_of_object(token, &alice, "k"));
+    let count = |token: &Token| logouts_of(&*token.store().unwrap(), user).unwrap();
+    let early = site.back_up(token);
+    token.store().unwrap().write(|change| count_logout(change, user)).unwrap();
+    let late = site.back_up(token);
+    for what in [What::Whole, What::User("alice"), What::Key(id)] {
+        // A host that has only seen the early backup.
+        let (_folder, config) = elsewhere();
+        let behind = Token::new(config);
+        site.restore(&behind, &early, What::Whole, false).unwrap();
+        assert_eq!(count(&behind), 0);
+        site.bring_back(&behind, &late, what, true).unwrap();
+        assert_eq!(count(&behind), 1, "{what:?}");
+        let (_folder, config) = elsewhere();
+        let new = Token::new(config);
+        site.restore(&new, &late, what, false).unwrap();
+        assert_eq!(count(&new), 1, "{what:?}");
+    }
+    token.delete_user(access(&officer(token)), "alice", true).unwrap();
+    let after_deletion = count(token);
+    assert!(after_deletion > 1);
+    for what in [What::Whole, What::User("alice"), What::Key(id)] {
+        site.bring_back(token, &early, what, true).unwrap();
+        assert_eq!(count(token), after_deletion, "{what:?}");
+    }
 }
