@@ -318,3 +318,30 @@ fn a_restore_that_would_leave_only_locked_officers_is_refused() {
     host.run("--user second user unlock so");
     host.run(&restore);
 }
+
+#[test]
+fn the_audit_log_has_the_new_value_of_a_restriction() {
+    let host = Host::new();
+    host.run("key create k");
+    for (command, attribute, value) in [
+        (
+            "set-attribute k --name strongroom-audit-use --value true",
+            "CKA_STRONGROOM_AUDIT_USE",
+            json!("true"),
+        ),
+        (
+            "set-attribute k --name strongroom-audit-use --value false",
+            "CKA_STRONGROOM_AUDIT_USE",
+            json!("false"),
+        ),
+        ("set-validity k --until 2999-01-02", "CKA_END_DATE", json!("29990102")),
+        ("suspend k", "CKA_STRONGROOM_SUSPENDED", json!("true")),
+        ("set-attribute k --name label --value renamed", "CKA_LABEL", Value::Null),
+    ] {
+        host.run(&format!("key {command}"));
+        let log = host.run("audit list --json");
+        let mut entries = log.lines().rev().filter_map(|line| serde_json::from_str::<Value>(line).ok());
+        let entry = entries.find(|entry| entry["objects"].is_array()).expect("an entry");
+        assert_eq!(entry["details"][attribute], value, "{command}: {entry}");
+    }
+}

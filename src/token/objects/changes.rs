@@ -25,6 +25,21 @@ use crate::token::{Access, Handle, Login, TRIES, Token, policy};
 use cryptoki_sys::*;
 use std::sync::Arc;
 
+/// Adds the new value of each boolean or date attribute, under the attribute's name. Other values may be secret.
+pub(super) fn with_values(note: Note, changes: &Template) -> Note {
+    changes.iter().fold(note, |note, (kind, value)| {
+        let text = match value {
+            Value::Bool(flag) => flag.to_string(),
+            Value::Date(Some(date)) => String::from_utf8_lossy(date).into_owned(),
+            Value::Date(None) => "-".to_owned(),
+            _ => return note,
+        };
+        // Restores read this detail (`cluster/history.rs`).
+        let note = if *kind == CKA_TRUSTED { note.detail("trusted", &text) } else { note };
+        note.detail(&names(&vec![(*kind, value.clone())]), text)
+    })
+}
+
 /// What is recorded about changed attributes. The dates of a key get an entry of their own.
 fn notes_of(object: &Object, changes: &Template) -> Vec<Note> {
     let is_date = |kind: AttributeType| matches!(kind, CKA_START_DATE | CKA_END_DATE);
@@ -32,10 +47,10 @@ fn notes_of(object: &Object, changes: &Template) -> Vec<Note> {
         changes.iter().cloned().partition(|(kind, _)| is_date(*kind) && object.key_type().is_some());
     let mut notes = Vec::new();
     if !rest.is_empty() || dates.is_empty() {
-        notes.push(Note::of(Event::Modify).detail("attributes", names(&rest)));
+        notes.push(with_values(Note::of(Event::Modify).detail("attributes", names(&rest)), &rest));
     }
     if !dates.is_empty() {
-        notes.push(rotation::validity(object));
+        notes.push(with_values(rotation::validity(object), &dates));
     }
     notes
 }
@@ -214,7 +229,8 @@ impl Token {
         if let Some(value) = &wish.suspended {
             rules::read(&object, CKA_STRONGROOM_SUSPENDED)?;
             policy::may(access, Operation::Suspend, key, found)?;
-            notes.extend(rotation::suspend(&mut object, value)?);
+            let change = vec![(CKA_STRONGROOM_SUSPENDED, value.clone())];
+            notes.extend(rotation::suspend(&mut object, value)?.map(|note| with_values(note, &change)));
         }
         Ok((object, notes))
     }

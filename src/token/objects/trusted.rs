@@ -12,6 +12,7 @@ use crate::audit::{Event, Note};
 use crate::error::{Error, Result};
 use crate::object::{Object, Value};
 use crate::store::{BodyKey, Change, Header, Id, Kind, ReadRecords, Term};
+use crate::token::objects::changes::with_values;
 use crate::token::objects::sharing;
 use crate::token::policy::{Operation, attacks};
 use crate::token::records::login::still_good;
@@ -82,7 +83,7 @@ impl Token {
             change.add_terms(id, owner, &[term(trusted)])?;
             change.next_version(id)?;
             let note = Note::of(Event::Modify).object(id).detail("attributes", "CKA_TRUSTED");
-            change.audit(Some(login), note.detail("trusted", trusted.to_string()))
+            change.audit(Some(login), with_values(note, &vec![(CKA_TRUSTED, Value::Bool(trusted))]))
         })?;
         self.index_for_change().forget(id);
         Ok(())
