@@ -98,6 +98,23 @@ fn only_programs_of_its_terminal_and_account_get_the_password() {
     assert_eq!(String::from_utf8_lossy(&ran.stdout), "0\n", "{}", words(&ran));
 }
 
+/// Takes the name of the login's socket, fills its queue, and never accepts a connection.
+const SQUAT: &str = r#"
+squat='use Socket; $| = 1; $name = pack("S a*", AF_UNIX, "\0$ARGV[0]"); socket(S, AF_UNIX, SOCK_STREAM, 0);
+    bind(S, $name) or die $!; listen(S, 0); socket(C, AF_UNIX, SOCK_STREAM, 0); connect(C, $name); print "+"; <STDIN>'
+"#;
+
+#[test]
+fn a_socket_of_somebody_else_does_not_hang_commands() {
+    let line = format!(
+        "{LOGIN} || exit\n{ASK}\n{SQUAT}\nstrongroom logout; coproc perl -e \"$squat\" \"$name\"\n\
+         read -rN 1 -u ${{COPROC[0]}} || exit\n\
+         timeout 20 strongroom --user alice key list; echo \"listed: $?\"; timeout 20 {LOGIN}"
+    );
+    let said = words(&at_a_terminal(&vault(), &line));
+    assert!(!said.contains("listed: 124") && said.contains("may have taken the name"), "{said}");
+}
+
 #[test]
 fn the_process_with_the_password_ends_with_the_terminal() {
     let vault = vault();

@@ -7,7 +7,8 @@
 use crate::identity::Held;
 use crate::output::Failure;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::net::sockopt::socket_peercred;
+use rustix::net::sockopt::{Timeout, set_socket_timeout, socket_peercred};
+use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with};
 use rustix::process::{DumpableBehavior, geteuid, set_dumpable_behavior};
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -22,6 +23,8 @@ use strongroom::crypto::{Hash, Secret};
 
 /// How long either side waits for the other.
 const PATIENCE: Duration = Duration::from_secs(2);
+/// How long a full queue of connections is waited for. The holder's own queue is never full for long.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// What a program asks for.
 const GIVE: u8 = b'?';
@@ -69,10 +72,19 @@ impl Session {
     }
 }
 
+/// Any account can take the name of an abstract socket, and never accept a connection. So this does not wait long.
+fn connect_briefly(address: &SocketAddr) -> io::Result<UnixStream> {
+    let name = SocketAddrUnix::new_abstract_name(address.as_abstract_name().unwrap_or_default())?;
+    let socket = socket_with(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
+    set_socket_timeout(&socket, Timeout::Send, Some(CONNECT_TIMEOUT))?;
+    connect(&socket, &name)?;
+    Ok(socket.into())
+}
+
 /// The process that holds the login for a token, if there is one.
 fn holder(token: &str) -> Option<UnixStream> {
     let session = Session::own()?;
-    let stream = UnixStream::connect_addr(&session.address(token).ok()?).ok()?;
+    let stream = connect_briefly(&session.address(token).ok()?).ok()?;
     stream.set_read_timeout(Some(PATIENCE)).ok()?;
     session.has(&stream).then_some(stream)
 }
@@ -135,7 +147,13 @@ pub fn hold(token: &str, login: &Held, time: Duration) -> Result<(), Failure> {
         child.stdout.take().map_or(Ok(()), |mut output| output.read_exact(&mut [0]))
     };
     started().map_err(|error: io::Error| {
-        Failure::new(format!("The login cannot be held for this terminal: {error}.")).next(instead)
+        let why = match error.kind() {
+            io::ErrorKind::UnexpectedEof => {
+                "its socket cannot be made; another process may have taken the name".into()
+            }
+            _ => error.to_string(),
+        };
+        Failure::new(format!("The login cannot be held for this terminal: {why}.")).next(instead)
     })
 }
 
