@@ -111,7 +111,8 @@ impl Service {
         Service::start_by(unshare, config, &socket(config), &[])
     }
 
-    fn start_by(mut command: Command, config: &Path, socket: &Path, more: &[&str]) -> Service {
+    /// `command` is `strongroom`, perhaps behind a program that starts it. Standard error is discarded.
+    pub fn start_by(mut command: Command, config: &Path, socket: &Path, more: &[&str]) -> Service {
         command.arg("--config").arg(config).args(["serve", "--socket"]).arg(socket).args(more);
         let child = command.stderr(Stdio::null()).spawn().expect("a service");
         Service { child, client: client(config, socket) }

@@ -5,11 +5,13 @@ use cryptoki_sys::*;
 use pkcs11_tests::clock::under_clock;
 use pkcs11_tests::forked::Child;
 use pkcs11_tests::keys::{SUSPENDED, bytes, number, set, sign, yes};
-use pkcs11_tests::network::{Host, Tap, answer, enroll, invite, program, refusal, soon, strongroom};
+use pkcs11_tests::network::{Host, Tap, address, answer, enroll, invite, program, refusal, soon, strongroom};
 use pkcs11_tests::params::mechanism;
+use pkcs11_tests::service::{Service, command};
 use pkcs11_tests::{Module, PIN, RW, SO_PIN, call, cheap_config, check, make_user};
 use std::io::{Read, Write};
 use std::net::TcpStream;
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::ptr::null_mut;
@@ -85,6 +87,7 @@ fn one_line_makes_a_client_whose_programs_and_commands_work() {
     assert_eq!(answer(&site.config, &["serve", "clients"])["clients"][0]["state"], "enrolled");
     let log = strongroom(&site.config, &["audit", "list"]).output().expect("the log").stdout;
     let log = String::from_utf8_lossy(&log);
+    has(log.lines().find(|line| line.contains("client-enrolled")).expect("an entry"), " 127.");
     ["client-invited", "client-enrolled", "web1[127."].iter().for_each(|entry| has(&log, entry));
     answer(&site.config, &["verify"]);
 }
@@ -273,6 +276,46 @@ fn the_network_learns_nothing_and_cannot_pose_as_a_host() {
     std::fs::write(&client, text.replace(&tap.address, &other.hosts[0].address)).expect("its configuration");
     has(&refusal(&client, &["key", "list"]), "none of the hosts that this client knows");
     assert_eq!(program(&client).session(RW), Err(CKR_TOKEN_NOT_PRESENT));
+}
+
+/// With a thread and a buffer of 64 KiB for each of these connections, the service would need twice its limit.
+#[test]
+fn unauthenticated_connections_stay_within_a_memory_limit() {
+    let mut site = Site::new(0);
+    let (address, socket, log) =
+        (address(), site.folder.path().join("socket"), site.folder.path().join("log"));
+    let mut limited = Command::new("sh");
+    limited.args(["-c", r#"exec prlimit --data=100663296 "$@" 2>"$0""#]).arg(&log).arg(command());
+    let service = Some(Service::start_by(limited, &site.config, &socket, &["--listen", &address]));
+    soon("it listens", || TcpStream::connect(&address).is_ok());
+    site.hosts.push(Host { config: site.config.clone(), address: address.clone(), service });
+    let client = site.enroll("web1", &[]);
+    let (module, session, key) = signer(&client);
+    // Records of 16 KiB with the beginning of a ClientHello of 65,000 bytes.
+    let mut hello = [&[0x16, 3, 1, 0x40, 0][..], &[0; 0x4000]].concat().repeat(3);
+    hello[5..9].copy_from_slice(&[1, 0, 0xfd, 0xe8]);
+    let at_port = |sent: usize| {
+        let mut stream = TcpStream::connect(&address).expect("the port");
+        // The service may have closed it already.
+        let _ = stream.write_all(&hello[..sent]);
+        stream
+    };
+    let mut long = at_port(hello.len());
+    long.set_read_timeout(Some(std::time::Duration::from_secs(5))).expect("a timeout");
+    assert!(
+        long.read(&mut [0])
+            .map_or_else(|error| error.kind() != std::io::ErrorKind::WouldBlock, |read| read == 0)
+    );
+    let _at_port: Vec<_> = (0..600).map(|n| at_port([0, 4000, hello.len()][n % 3])).collect();
+    let _at_socket: Vec<_> = (0..250).map(|_| UnixStream::connect(&socket).expect("the socket")).collect();
+    assert_eq!(sign(&module, session, key), CKR_OK);
+    for config in [&client, &site.enroll("web2", &[]), &site.hosts[0].service().client] {
+        let (module, session, key) = signer(config);
+        assert_eq!(sign(&module, session, key), CKR_OK);
+    }
+    let log = std::fs::read_to_string(log).expect("its log");
+    has(&log, "are not authenticated");
+    assert!(log.lines().count() < 150 && !log.contains("no thread"), "{log}");
 }
 
 #[test]

@@ -3,7 +3,7 @@
 mod keystore;
 
 use keystore::KeyStore;
-use pkcs11_tests::kms::{Connection, Proxy, Request, soon};
+use pkcs11_tests::kms::{Connection, Proxy, Request};
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
@@ -30,26 +30,23 @@ fn allow_many_files() {
     assert_eq!(raised, 0, "this test needs 16384 open files");
 }
 
-/// One address has a quarter of all 10,000 connections until it brings signed requests.
+/// An eighth of `memory_mib` is room for 128 such connections. Further ones take the places of the oldest.
 /// Threat model, "AWS KMS": a way to the port, and nothing else
 #[test]
 fn connections_without_a_signed_request_leave_room() {
-    allow_many_files();
     let house = KeyStore::new();
+    house.configure("[service]\nmemory_mib = 256\n");
     let proxy = house.serve();
     let mut kms = proxy.connect();
     kms.ask(&house.pay.health()).fine();
-    let (caller, mut idle) = (proxy.caller(), Vec::new());
-    // More than the share if the service closes some of them meanwhile.
-    let plain = |_| TcpStream::connect(proxy.address).expect("a connection");
-    while caller.connect().is_ok() {
-        assert!(idle.len() < 10_000, "there is no limit");
-        idle.extend((0..500).map(plain));
-    }
-    assert!(idle.len() >= 2500, "{} connections", idle.len());
-    kms.ask(&house.pay.health()).fine();
-    drop(idle);
-    soon("room for new ones", || caller.connect().ok()).ask(&house.pay.health()).fine();
+    let idle: Vec<_> = (0..400).map(|_| TcpStream::connect(proxy.address).expect("a connection")).collect();
+    serves(&proxy, &mut kms, &house.pay.health());
+    let is_open = |stream: &&TcpStream| {
+        let peeked = stream.set_nonblocking(true).and_then(|()| stream.peek(&mut [0]));
+        peeked.is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
+    };
+    let open = idle.iter().filter(is_open).count();
+    assert!((1..=128).contains(&open), "{open} connections");
 }
 
 #[test]

@@ -6,8 +6,7 @@ use crate::tls::failure;
 use crate::waiting::Patience;
 use rustix::event::PollFlags;
 use rustix::net::{SendFlags, send};
-use rustls::server::Acceptor;
-use rustls::{ClientConnection, Connection, ServerConfig};
+use rustls::{ClientConnection, Connection, ServerConnection};
 pub use socket2::Socket;
 use socket2::TcpKeepalive;
 use std::io::{Error, ErrorKind, Read, Result, Write};
@@ -173,32 +172,24 @@ impl Stream {
         })
     }
 
-    /// The service's half of the TLS handshake. `config` gets the name that the client asks for.
-    pub fn accept_tls(&mut self, config: impl FnOnce(Option<&str>) -> Result<ServerConfig>) -> Result<()> {
-        let mut acceptor = Acceptor::default();
-        let refused = |wire: &mut Wire, (error, mut alert): (_, rustls::server::AcceptedAlert)| {
-            let _ = alert.write_all(wire);
-            Error::new(ErrorKind::InvalidData, error)
-        };
-        let hello = loop {
-            if acceptor.read_tls(&mut self.wire)? == 0 {
-                return Err(ErrorKind::UnexpectedEof.into());
-            }
-            if let Some(hello) = acceptor.accept().map_err(|why| refused(&mut self.wire, why))? {
-                break hello;
-            }
-        };
-        let config = Arc::new(config(hello.client_hello().server_name())?);
-        let tls = hello.into_connection(config).map_err(|why| refused(&mut self.wire, why))?;
-        self.shake_hands(tls.into())
+    /// The service's end of a connection whose TLS handshake is over. The socket blocks from now on.
+    pub fn accepted(socket: impl Into<Socket>, tls: ServerConnection) -> Result<Stream> {
+        let stream = Stream { tls: Some(Box::new(tls.into())), ..Stream::plain(socket) };
+        stream.socket().set_nonblocking(false)?;
+        stream.set_tcp_options()?;
+        Ok(stream)
+    }
+
+    fn set_tcp_options(&self) -> Result<()> {
+        let socket = self.socket();
+        socket.set_tcp_nodelay(true)?;
+        #[cfg(unix)]
+        socket.set_tcp_user_timeout(Some(UNACKNOWLEDGED))?;
+        socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE / 3))
     }
 
     fn shake_hands(&mut self, mut tls: Connection) -> Result<()> {
-        let socket = self.socket();
-        socket.set_tcp_nodelay(true)?;
-        socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE / 3))?;
-        #[cfg(unix)]
-        socket.set_tcp_user_timeout(Some(UNACKNOWLEDGED))?;
+        self.set_tcp_options()?;
         while tls.is_handshaking() || tls.wants_write() {
             tls.complete_io(&mut self.wire)?;
         }

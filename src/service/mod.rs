@@ -19,3 +19,4 @@ pub use activation::listeners;
 pub use callers::{Account, Enrolled};
 pub use numbers::{Group, Numbers};
 pub use server::{Server, accept};
+pub use share::{MemoryCharge, usable_memory, usable_threads};

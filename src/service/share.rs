@@ -5,6 +5,7 @@ use super::callers::Account;
 use crate::crypto::guarded::heap::owners::{self, HOUSE, LAST, Owner};
 use crate::crypto::memory_limit;
 use parking_lot::{Condvar, Mutex};
+use rustix::process::{Resource, getrlimit};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -93,6 +94,47 @@ pub fn half_of_memory() -> u32 {
     let all = memory_limit::most().map_or(host, |most| most.min(host));
     // A few long requests need this much.
     u32::try_from(all >> 21).unwrap_or(u32::MAX).max(256)
+}
+
+/// Counts towards the memory of all clients together, until it is dropped.
+pub struct MemoryCharge(isize);
+
+impl MemoryCharge {
+    pub fn of(bytes: usize) -> MemoryCharge {
+        owners::add_to_all(bytes.cast_signed());
+        MemoryCharge(bytes.cast_signed())
+    }
+}
+
+impl Drop for MemoryCharge {
+    fn drop(&mut self) {
+        owners::add_to_all(-self.0);
+    }
+}
+
+/// The lowest limit on the memory that this process may map, in bytes. It also counts pages that are never used.
+fn mapping_limit() -> Option<u64> {
+    [Resource::Data, Resource::As].into_iter().filter_map(|resource| getrlimit(resource).current).min()
+}
+
+/// The bytes that clients may take: `memory_mib`, but no more than half of what the process or its cgroup may have.
+pub fn usable_memory(memory_mib: Option<u32>) -> u64 {
+    let configured = u64::from(memory_mib.unwrap_or_else(half_of_memory)) << 20;
+    let limits = mapping_limit().into_iter().chain(memory_limit::most());
+    limits.map(|limit| limit / 2).fold(configured, u64::min)
+}
+
+/// How many idle connections, each with a thread, fit into half of what the process or its cgroup may have.
+pub fn usable_threads(stack_size: usize) -> usize {
+    /// The buffers of an idle connection, and the part of its stack that is in use.
+    const RESIDENT: u64 = 80 << 10;
+    /// What a service has mapped without any client.
+    const BASE: u64 = 48 << 20;
+    const MIN_THREADS: u64 = 16;
+    let mapped = mapping_limit().map(|limit| limit.saturating_sub(BASE) / 2 / (stack_size as u64 + RESIDENT));
+    let resident = memory_limit::most().map(|limit| limit / 2 / RESIDENT);
+    let threads = mapped.into_iter().chain(resident).min().unwrap_or(u64::MAX);
+    usize::try_from(threads.max(MIN_THREADS)).unwrap_or(usize::MAX)
 }
 
 #[cfg(test)]

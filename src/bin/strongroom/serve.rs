@@ -3,6 +3,7 @@
 mod account;
 mod certificates;
 mod clients;
+mod listeners;
 mod metrics;
 mod network;
 mod socket;
@@ -89,10 +90,10 @@ impl Run for Serve {
             .next("give the service a configuration of its own, whose slot has a `path`, or none."));
         }
         // Before other programs are started, which would get them, too.
-        let mut listeners = socket::of_systemd()?;
+        let mut sockets = socket::of_systemd()?;
         let accounts = accounts(&config)?;
-        if listeners.is_empty() {
-            listeners.push(socket::new(&config.service)?);
+        if sockets.is_empty() {
+            sockets.push(socket::new(&config.service)?);
         }
         let port = config.service.listen.map(network::listen).transpose()?;
         allow_many_files();
@@ -110,12 +111,18 @@ impl Run for Serve {
             address += &format!(", and other machines to {listen}");
         }
         let monitor = config.service.metrics;
+        let admission = listeners::Admission::new(&mut config.service);
         let server = Server::new(config, &accounts)?;
         self.metrics.serve(monitor, metrics::Source::new(server))?;
         prepare(server);
-        let sockets = listeners.into_iter().map(|socket| Box::new(move || server.run(&socket)) as Listener);
-        let port = port.map(|port| Box::new(move || network::run(server, &port)) as Listener);
-        serve(server, sockets.chain(port).collect(), &address)
+        let mut all: Vec<Listener> = Vec::new();
+        for socket in sockets {
+            all.push(Box::new(move || listeners::run(listeners::at_socket(server, admission, socket))));
+        }
+        for port in port.iter().flat_map(|port| (0..handshake_threads()).map(|_| port.try_clone())) {
+            all.push(Box::new(move || listeners::run(network::run(server, admission, port?))));
+        }
+        serve(server, all, &address)
     }
 }
 
@@ -144,6 +151,11 @@ fn prepare(server: &Server) {
             cluster_sync().start(token.config());
         }
     }
+}
+
+/// How many threads run TLS handshakes. At least two, so that health probes are answered while one reads the token.
+fn handshake_threads() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from).clamp(2, 4)
 }
 
 /// Each connection is a file, and shells allow 1,024.

@@ -7,9 +7,9 @@ use super::journal::{Entry, Journal};
 use super::numbers::Numbers;
 use super::request::{Request as Whole, Route};
 use super::tls::Tls;
-use crate::service::newcomers::Newcomers;
-use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
-use hyper::body::{Bytes, Incoming};
+use crate::service::newcomers::{self, Newcomer, Newcomers};
+use http_body_util::{BodyExt, Full};
+use hyper::body::{Body, Bytes, Incoming};
 use hyper::header::{ALLOW, CONNECTION, CONTENT_TYPE, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::service::service_fn;
@@ -36,13 +36,17 @@ const LOOK: Duration = Duration::from_secs(5);
 /// The most connections at once.
 pub const CONNECTIONS: usize = 10_000;
 const LONGEST_HEAD: usize = 16 << 10;
+/// How many bytes a client may send in its TLS handshake, which may have a chain of RSA certificates.
+const MAX_HANDSHAKE_BYTES: usize = 24 << 10;
+/// The most memory that a connection takes before a signed request: the signature covers the body, so that is read first.
+pub const NEWCOMER_COST: usize = LONGEST_BODY + LONGEST_HEAD + (112 << 10);
 
 pub struct Proxy {
     pub accounts: Vec<Account>,
     pub tls: Tls,
     pub journal: Journal,
     pub numbers: Numbers,
-    newcomers: Newcomers,
+    newcomers: Arc<Newcomers>,
     /// Requests that are being answered.
     under_way: AtomicUsize,
     /// The service ends, so each connection ends with its next answer.
@@ -72,19 +76,27 @@ fn stranger() -> (Entry, Answer) {
 }
 
 /// Reads a body. `None`: it stopped coming, and the connection is of no use any more.
-async fn read(body: Incoming) -> Option<Result<Zeroizing<Vec<u8>>, Refusal>> {
-    match timeout(PATIENCE, Limited::new(body, LONGEST_BODY).collect()).await {
-        Ok(Ok(body)) => Some(Ok(Zeroizing::new(Vec::from(body.to_bytes())))),
-        Ok(Err(error)) if error.is::<LengthLimitError>() => {
-            Some(Err(Kind::UnsupportedOperation.because("the request is longer than this proxy supports")))
+async fn read(mut body: Incoming) -> Option<Result<Zeroizing<Vec<u8>>, Refusal>> {
+    // Each part is copied at once. A part that is kept would keep its whole read buffer, even if it is one byte.
+    let copy = async {
+        let announced = usize::try_from(body.size_hint().lower()).unwrap_or(LONGEST_BODY);
+        let mut whole = Zeroizing::new(Vec::with_capacity(announced.min(LONGEST_BODY)));
+        while let Some(frame) = body.frame().await {
+            let part = frame.ok()?.into_data().unwrap_or_default();
+            if whole.len() + part.len() > LONGEST_BODY {
+                let why = "the request is longer than this proxy supports";
+                return Some(Err(Kind::UnsupportedOperation.because(why)));
+            }
+            whole.extend_from_slice(&part);
         }
-        _ => None,
-    }
+        Some(Ok(whole))
+    };
+    timeout(PATIENCE, copy).await.ok()?
 }
 
 impl Proxy {
-    pub fn new(accounts: Vec<Account>, tls: Tls) -> Proxy {
-        let (journal, numbers, newcomers, under_way, is_ending, is_over, seen) = Default::default();
+    pub fn new(accounts: Vec<Account>, tls: Tls, newcomers: Arc<Newcomers>) -> Proxy {
+        let (journal, numbers, under_way, is_ending, is_over, seen) = Default::default();
         Proxy { accounts, tls, journal, numbers, newcomers, under_way, is_ending, is_over, seen }
     }
 
@@ -115,19 +127,22 @@ impl Proxy {
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 continue;
             };
-            let proxy = Arc::clone(&self);
+            let (proxy, newcomer) = (Arc::clone(&self), self.newcomers.admit(client.ip().into()).await);
             tokio::spawn(async move {
-                proxy.converse(stream, client).await;
+                proxy.converse(stream, client, newcomer).await;
                 drop(place);
             });
         }
     }
 
-    async fn converse(self: Arc<Self>, stream: TcpStream, client: SocketAddr) {
-        let Some(newcomer) = self.newcomers.admit(client.ip()) else { return };
+    async fn converse(self: Arc<Self>, stream: TcpStream, client: SocketAddr, newcomer: Newcomer) {
         let _ = stream.set_nodelay(true);
+        let stream = newcomers::Limited { stream, remaining: Some(MAX_HANDSHAKE_BYTES) };
         // Scanners and load balancers that only connect are nothing to report.
-        let Ok(Ok(stream)) = timeout(PATIENCE, self.tls.acceptor().accept(stream)).await else { return };
+        let Some(Ok(mut stream)) = newcomer.within(PATIENCE, self.tls.acceptor().accept(stream)).await else {
+            return;
+        };
+        stream.get_mut().0.remaining = None;
         let is_known = self.tls.is_known(stream.get_ref().1);
         let client: Arc<str> = client.ip().to_string().into();
         let signed = Arc::new(Notify::new());
@@ -141,8 +156,8 @@ impl Proxy {
         // A client that left or was too slow can come again.
         tokio::select! {
             _ = served.as_mut() => return,
-            first = timeout(PATIENCE, signed.notified()) => {
-                if first.is_err() {
+            first = newcomer.within(PATIENCE, signed.notified()) => {
+                if first.is_none() {
                     return;
                 }
             }

@@ -1,11 +1,12 @@
 //! `strongroom kms serve`: logs the users in, and answers KMS until it is told to end.
 
 use super::accounts::{Account, Password};
-use super::http::{CONNECTIONS, Proxy};
+use super::http::{CONNECTIONS, NEWCOMER_COST, Proxy};
 use super::tls::Tls;
 use super::unit;
 use crate::context::Context;
 use crate::output::{self, Answer, Failure, Outcome};
+use crate::service::newcomers::Newcomers;
 use crate::service::{STAYS_DOWN, metrics};
 use std::io::Write;
 use std::net::{SocketAddr, TcpListener};
@@ -13,6 +14,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use strongroom::config::{KmsAllowed, KmsConfig, SlotConfig, variable};
 use strongroom::error::Error;
+use strongroom::service::usable_memory;
 use strongroom::session::application::Host;
 use strongroom::token::cluster::sync::cluster_sync;
 use tokio::runtime::Runtime;
@@ -73,6 +75,7 @@ impl Serve {
         if self.print_unit {
             return Ok(Answer::text(unit::text(context, &config)?));
         }
+        let memory = usable_memory(context.config()?.service.memory_mib);
         let tls = Tls::new(&config)?;
         // The slot's `defaults` are for programs.
         let slot = SlotConfig { defaults: None, ..context.slot()? };
@@ -84,7 +87,7 @@ impl Serve {
         if slot.syncs_in_background() {
             cluster_sync().start(&slot);
         }
-        let proxy = Arc::new(Proxy::new(accounts, tls));
+        let proxy = Arc::new(Proxy::new(accounts, tls, Newcomers::within(memory, NEWCOMER_COST)));
         self.metrics.serve(config.metrics, proxy.numbers.clone())?;
         let served = serve(proxy, config.address);
         cluster_sync().stop();

@@ -1,43 +1,47 @@
 //! The service's port for other machines: it finds out by TLS which client of which token connects, and enrols new ones.
 
 use super::certificates::{self, HostKey};
+use super::listeners::{self, Admission, HANDSHAKE_TIMEOUT};
 use crate::output::Failure;
-use crate::service::newcomers::Newcomers;
-use parking_lot::Mutex;
-use std::io::{self, ErrorKind, Read, Write};
-use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
-use std::sync::{Arc, LazyLock, OnceLock};
-use std::time::{Duration, Instant};
+use crate::service::newcomers::{Limited, Newcomer};
+use std::io::{self, ErrorKind};
+use std::net::{IpAddr, SocketAddr, TcpListener};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+use strongroom::audit::Process;
 use strongroom::error::{Error, Result};
 use strongroom::service::command::Hosts;
-use strongroom::service::{Enrolled, Server, accept};
+use strongroom::service::{Enrolled, Server};
 use strongroom::token::{Client, Token};
 use strongroom_client::alive::STATUS;
 use strongroom_client::command::value::{Fields, Limits, Reader, Writer};
 use strongroom_client::command::{FIRST, frame};
 use strongroom_client::enrolment::{Code, ENROLL};
-use strongroom_client::incoming::Incoming;
 use strongroom_client::stream::Stream;
 use strongroom_client::tls::{self, PublicKey};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::rustls::client::danger::HandshakeSignatureValid;
 use tokio_rustls::rustls::pki_types::{CertificateDer, UnixTime};
 use tokio_rustls::rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use tokio_rustls::rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert};
+use tokio_rustls::rustls::server::{
+    Acceptor, ClientHello, NoServerSessionStorage, ResolvesServerCert, ServerConnection,
+};
 use tokio_rustls::rustls::sign::CertifiedKey;
 use tokio_rustls::rustls::{
     self, CertificateError, DigitallySignedStruct, DistinguishedName, ServerConfig, SignatureScheme,
 };
+use tokio_rustls::server::TlsStream;
 
-/// How long a machine has to show who it is.
-const HANDSHAKE: Duration = Duration::from_secs(10);
 /// How long a machine that was refused has to read why.
 const LAST_WORDS: Duration = Duration::from_secs(1);
 /// The longest request of a machine that is not enrolled, in bytes.
 const LONGEST: usize = 1024;
-/// The least time between two lines in the log about machines that were refused: anybody can cause them.
-const PAUSE: Duration = Duration::from_secs(10);
+/// How many bytes a machine may send before it has authenticated. A handshake takes 1 KiB, or 3 KiB with ML-KEM.
+const MAX_HANDSHAKE_BYTES: usize = 8 << 10;
 
-static NEWCOMERS: LazyLock<Newcomers> = LazyLock::new(Newcomers::default);
+type Wire = Limited<TcpStream>;
 
 pub fn listen(address: SocketAddr) -> std::result::Result<TcpListener, Failure> {
     TcpListener::bind(address).map_err(|error| {
@@ -49,84 +53,119 @@ pub fn listen(address: SocketAddr) -> std::result::Result<TcpListener, Failure> 
     })
 }
 
-/// Answers other machines for ever. Fails if the socket does.
-pub fn run(server: &'static Server, listener: &TcpListener) -> io::Result<()> {
-    accept(|| listener.accept(), move |(socket, from)| converse(server, socket, from))
+/// Answers other machines for ever. Fails if the socket does. Several threads may run this for one socket.
+pub async fn run(
+    server: &'static Server,
+    admission: &'static Admission,
+    listener: TcpListener,
+) -> io::Result<()> {
+    listener.set_nonblocking(true)?;
+    let listener = tokio::net::TcpListener::from_std(listener)?;
+    loop {
+        let (socket, from) = listeners::next(async || listener.accept().await).await?;
+        let from = from.ip().to_canonical();
+        let newcomer = admission.newcomers.admit(from.into()).await;
+        tokio::spawn(async move {
+            let mut wire = Limited { stream: socket, remaining: Some(MAX_HANDSHAKE_BYTES) };
+            match identify(server, &mut wire, &newcomer, from).await {
+                Ok(Some((enrolled, tls))) => admission.spawn({
+                    let socket = wire.stream.into_std();
+                    move || {
+                        let mut stream = Stream::accepted(socket?, tls)?;
+                        stream.limit(Some(HANDSHAKE_TIMEOUT))?;
+                        server.answer_client(stream, enrolled, from)
+                    }
+                }),
+                Ok(None) => {}
+                Err(error) => {
+                    log::warn!("a connection from {from} was refused: {error}");
+                    newcomer.within(LAST_WORDS, close_gently(&mut wire)).await;
+                }
+            }
+        });
+    }
 }
 
-fn converse(server: &'static Server, socket: TcpStream, from: SocketAddr) -> io::Result<()> {
-    let from = from.ip().to_canonical();
-    let Some(newcomer) = NEWCOMERS.admit(from) else { return Ok(()) };
-    let mut stream = Stream::plain(socket);
-    match identify(server, &mut stream) {
-        Ok(Some(enrolled)) => {
-            drop(newcomer);
-            return server.answer_client(stream, enrolled, from);
-        }
-        Ok(None) => {}
-        Err(error) => {
-            complain(format_args!("a connection from {from} was refused: {error}"));
-            // A socket with unread data is reset when it is closed, and the client would not learn the reason.
-            let _ = stream.socket().shutdown(Shutdown::Write).and_then(|()| {
-                stream.limit(Some(LAST_WORDS))?;
-                (&**stream.socket())
-                    .read(&mut [0; LONGEST])
-                    .and_then(|_| io::copy(&mut stream, &mut io::sink()))
-            });
-        }
-    }
+/// A socket with unread data is reset when it is closed, and the client would not learn why it was refused.
+async fn close_gently(wire: &mut Wire) -> io::Result<()> {
+    wire.shutdown().await?;
+    while wire.read(&mut [0; 256]).await? > 0 {}
     Ok(())
 }
 
-fn complain(line: std::fmt::Arguments<'_>) {
-    static LAST: Mutex<Option<Instant>> = Mutex::new(None);
-    let mut last = LAST.lock();
-    if last.is_none_or(|last| last.elapsed() > PAUSE) {
-        *last = Some(Instant::now());
-        log::warn!("{line}");
+/// What a machine has shown by the end of its handshake.
+enum Arrival<'a> {
+    Client(Enrolled, Box<ServerConnection>),
+    Enrolment(&'static Token, Code, PublicKey, Box<TlsStream<&'a mut Wire>>),
+    /// It wanted only a sign of life.
+    Probe,
+}
+
+/// The client at the other end. `None`: the machine wanted a sign of life or a certificate, and has its answer; or it
+/// was too slow.
+async fn identify(
+    server: &'static Server,
+    wire: &mut Wire,
+    newcomer: &Newcomer,
+    from: IpAddr,
+) -> io::Result<Option<(Enrolled, ServerConnection)>> {
+    match newcomer.within(HANDSHAKE_TIMEOUT, handshake(server, wire)).await.transpose()? {
+        Some(Arrival::Client(enrolled, tls)) => Ok(Some((enrolled, *tls))),
+        Some(Arrival::Enrolment(token, code, key, mut tls)) => {
+            // It may wait for the disk and for etcd. A right code is spent by it, so its answer is not given up.
+            let answer = tokio::task::spawn_blocking(move || enroll(token, &code, &key, from)).await??;
+            let sent = async { tls.write_all(&answer).await.and(tls.flush().await) };
+            newcomer.within(HANDSHAKE_TIMEOUT, sent).await.transpose().map(|_| None)
+        }
+        Some(Arrival::Probe) | None => Ok(None),
     }
 }
 
-/// The client at the other end. `None`: the machine wanted a sign of life or a certificate, and has its answer.
-fn identify(server: &'static Server, stream: &mut Stream) -> io::Result<Option<Enrolled>> {
-    stream.limit(Some(HANDSHAKE))?;
+async fn handshake<'a>(server: &'static Server, wire: &'a mut Wire) -> io::Result<Arrival<'a>> {
     let mut first = [0];
-    let (came, _) = rustix::net::recv(stream.socket(), &mut first, rustix::net::RecvFlags::PEEK)?;
-    if came == 0 || first == [STATUS] {
-        return stream.read(&mut first).map(|_| None);
+    if wire.stream.peek(&mut first).await? == 0 || first == [STATUS] {
+        return wire.read(&mut first).await.map(|_| Arrival::Probe);
     }
-    let mut door = None;
-    stream.accept_tls(|name| {
-        let slot = name.and_then(tls::slot_named);
-        let token = server.tokens().iter().find(|token| slot.is_none_or(|slot| slot == token.config().id));
-        Arc::clone(door.insert(Arc::new(Door { token, client: OnceLock::new() }))).config()
-    })?;
-    let Some(Door { token: Some(token), client }) = door.as_deref() else { return Ok(None) };
-    match client.get() {
-        Some(client) => Ok(Some(Enrolled { slot: token.config().id, client: client.clone() })),
-        None => enroll(token, stream).map(|()| None),
+    wire.stream.set_nodelay(true)?;
+    let hello = LazyConfigAcceptor::new(Acceptor::default(), wire).await?;
+    let slot = hello.client_hello().server_name().and_then(tls::slot_named);
+    let token = server.tokens().iter().find(|token| slot.is_none_or(|slot| slot == token.config().id));
+    let door = Arc::new(Door { token, client: OnceLock::new() });
+    let mut tls = hello.into_stream(Arc::new(Arc::clone(&door).config()?)).await?;
+    let token = token.ok_or(ErrorKind::NotFound)?;
+    if let Some(client) = door.client.get() {
+        let enrolled = Enrolled { slot: token.config().id, client: client.clone() };
+        return Ok(Arrival::Client(enrolled, Box::new(tls.into_inner().1)));
     }
+    let (code, key) = read_enrolment(&mut tls).await?;
+    Ok(Arrival::Enrolment(token, code, key, Box::new(tls)))
 }
 
-/// Answers the one request of a machine without a certificate.
-fn enroll(token: &Token, stream: &mut Stream) -> io::Result<()> {
-    let mut first = [0];
-    stream.read_exact(&mut first)?;
-    if first != [FIRST] {
+/// Reads the one request that a machine without a certificate may make.
+async fn read_enrolment(tls: &mut TlsStream<&mut Wire>) -> io::Result<(Code, PublicKey)> {
+    if tls.read_u8().await? != FIRST {
         return Err(io::Error::other("it has no certificate"));
     }
-    stream.write_all(&first)?;
-    let mut incoming = Incoming::new(|_| Ok(()));
-    let request = incoming.message(&mut *stream, LONGEST)?.and_then(Result::ok).and_then(enrolment);
-    let (code, key) = request.ok_or_else(|| io::Error::other("it has no certificate, and asks for none"))?;
-    let enrolled = token.enroll(&code, |client| certificates::of_client(token, client, &key));
+    tls.write_u8(FIRST).await?;
+    tls.flush().await?;
+    let unwanted = || io::Error::other("it has no certificate, and asks for none");
+    let length = usize::try_from(tls.read_u32_le().await?).ok().filter(|length| *length <= LONGEST);
+    let mut request = vec![0; length.ok_or_else(unwanted)?];
+    tls.read_exact(&mut request).await?;
+    enrolment(&request).ok_or_else(unwanted)
+}
+
+/// Enrols the machine at this address, and returns the message that answers it.
+fn enroll(token: &Token, code: &Code, key: &PublicKey, from: IpAddr) -> io::Result<Vec<u8>> {
+    let machine = Process { pid: 0, program: from.to_string(), account: None, client: None };
+    let certify = |client: &Client| certificates::of_client(token, client, key);
+    let enrolled = Process::answered(machine, || token.enroll(code, certify));
     let mut answer = Writer::after(frame::begin());
     match enrolled.and_then(|certificate| Ok((certificate, Hosts::of(token)?.keys))) {
         Ok(value) => answer.fields(&[("value", &value)]),
         Err(error) => answer.fields(&[("error", &error)]),
     }
-    stream.limit(Some(HANDSHAKE))?;
-    stream.write_all(&frame::end(answer.finish()).ok_or(ErrorKind::OutOfMemory)?)
+    Ok(frame::end(answer.finish()).ok_or(ErrorKind::OutOfMemory)?)
 }
 
 /// The code and the public key in a request to be enrolled.

@@ -66,6 +66,11 @@ fn is_within(more: usize) -> bool {
     }
 }
 
+/// Adds to what all owners have together, or takes from it, for memory that belongs to none of them yet.
+pub fn add_to_all(bytes: isize) {
+    USED[0].fetch_add(bytes, Relaxed);
+}
+
 fn add(owner: Owner, bytes: isize) {
     if owner != NOBODY {
         USED[usize::from(owner)].fetch_add(bytes, Relaxed);
