@@ -18,6 +18,23 @@ pub fn command() -> PathBuf {
     module_path().with_file_name("strongroom")
 }
 
+/// Starts a program without capabilities, so that root is subject to the same checks as any other account.
+pub fn unprivileged(program: impl AsRef<std::ffi::OsStr>) -> Command {
+    // SAFETY: only reads the user's id.
+    let is_root = unsafe { libc::geteuid() } == 0;
+    let mut command = Command::new("setpriv");
+    command.args(if is_root { &["--bounding-set=-all", "--inh-caps=-all"][..] } else { &[] });
+    command.arg("--").arg(program);
+    command
+}
+
+/// Whether an [`unprivileged`] process of this account can open the memory of this one.
+pub fn is_memory_readable(process: u32) -> bool {
+    let mut shell = unprivileged("sh");
+    shell.args(["-c", &format!("exec 3</proc/{process}/mem")]).stderr(Stdio::null());
+    shell.status().expect("setpriv").success()
+}
+
 /// Tells if the tests are a client of two hosts (`THROUGH_SERVICE=tls`).
 pub fn is_over_tls() -> bool {
     std::env::var_os("THROUGH_SERVICE").is_some_and(|way| way == "tls")

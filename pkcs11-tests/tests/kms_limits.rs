@@ -4,6 +4,7 @@ mod keystore;
 
 use keystore::KeyStore;
 use pkcs11_tests::kms::{Connection, Proxy, Request};
+use pkcs11_tests::service::{is_memory_readable, unprivileged};
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
@@ -47,6 +48,18 @@ fn connections_without_a_signed_request_leave_room() {
     };
     let open = idle.iter().filter(is_open).count();
     assert!((1..=128).contains(&open), "{open} connections");
+}
+
+#[test]
+fn the_proxy_is_not_dumpable() {
+    let house = KeyStore::new();
+    let usual = house.command(&[]);
+    let mut command = unprivileged(usual.get_program());
+    command.args(usual.get_args()).current_dir(house.vault.folder());
+    command.envs(usual.get_envs().filter_map(|(name, value)| Some((name, value?))));
+    let proxy = Proxy::start(command, &house.certificates);
+    proxy.connect().ask(&house.pay.health()).fine();
+    assert!(!is_memory_readable(proxy.process()));
 }
 
 #[test]

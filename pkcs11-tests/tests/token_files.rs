@@ -4,6 +4,7 @@
 
 use pkcs11_tests::own_files::OwnFiles;
 use pkcs11_tests::role::{Role, play};
+use pkcs11_tests::service::{Service, is_memory_readable, unprivileged};
 use pkcs11_tests::{Module, PIN, RW, call, cheap_config, keys, tool_path};
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
@@ -210,6 +211,31 @@ fn removed_log_files_cost_nothing() {
         [newcomer, first, second].into_iter().for_each(Role::kill);
         place.is_all_there();
     }
+}
+
+/// The service hides its memory from its own account, and with it the descriptors by which others reach a removed file.
+#[test]
+fn a_service_is_not_dumpable_and_gives_up_removed_log_files() {
+    let mut place = Place::new();
+    let service = Service::start_by(unprivileged(tool_path()), &place.config, &place.path("socket"), &[]);
+    let mut client = place.program(&service.client);
+    let mut ordinary = unprivileged("cat").stdin(std::process::Stdio::piped()).spawn().expect("cat");
+    pkcs11_tests::network::soon("another process can be read", || is_memory_readable(ordinary.id()));
+    ordinary.wait().expect("its end");
+    assert!(!is_memory_readable(service.process()));
+    for removed in [&["token.db-shm"][..], &["token.db-wal"], &["token.db-wal", "token.db-shm"]] {
+        place.make(&mut client);
+        for name in removed {
+            std::fs::remove_file(place.path(name)).expect(name);
+        }
+        let (fine, words) =
+            said(unprivileged(tool_path()).arg("verify").env("STRONGROOM_CONFIG", &place.config));
+        assert!(fine, "{removed:?}: {words}");
+        place.is_all_seen_by(&mut client);
+    }
+    place.make(&mut client);
+    drop(service);
+    place.is_all_there();
 }
 
 /// `rsync --delete` from an older copy replaces these files by others.

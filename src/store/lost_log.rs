@@ -4,11 +4,11 @@
 //! of them is killed, nobody can find this log any more. So each change is moved from it into the token's file before
 //! it counts as done. Earlier changes are moved as soon as a program notices the loss.
 
-use super::Store;
 use super::connection::{GATE, truncate_log};
+use super::{Store, vfs};
 use rusqlite::Connection;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -16,7 +16,33 @@ use std::time::Duration;
 const READERS: Duration = Duration::from_secs(2);
 const MOMENT: Duration = Duration::from_millis(20);
 
+/// Whether [`Store::release_removed_log`] has something to do for any token. Usually costs two looks at each folder.
+pub fn holds_removed_log_alone() -> bool {
+    let _gate = GATE.read();
+    vfs::is_removed_and_held_alone(|_| true)
+}
+
 impl Store {
+    /// Saves and closes a removed log or index that no other process uses. For a process that is not dumpable: others
+    /// cannot open its files through /proc, and would be refused for as long as it runs.
+    pub fn release_removed_log(&self) {
+        // The read opens a connection to save the log by.
+        if self.read_only() || self.data_version().is_err() {
+            return;
+        }
+        let _gate = GATE.write();
+        if !self.link.holds_removed_log_alone() {
+            return;
+        }
+        self.save_log(READERS);
+        let is_saved = |(name, log): (PathBuf, PathBuf)| {
+            !name.exists() && fs::metadata(log).is_ok_and(|log| log.len() == 0)
+        };
+        if self.link.stray_log().is_none_or(is_saved) {
+            vfs::revoke_descriptors();
+        }
+    }
+
     /// Checks whether the log still has its name, and saves it if not. Costs one look at the folder.
     pub(super) fn keep_log(&self) {
         if self.has_stray_log() {

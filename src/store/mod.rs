@@ -53,6 +53,7 @@ pub use change::{Change, Done};
 pub use connection::{GATE, expecting_full_disk, io as file_error};
 pub use draft::sync_folder;
 pub use log::{Line, Log};
+pub use lost_log::holds_removed_log_alone;
 pub use new_file::{make_file, make_folder};
 pub use place::refused;
 pub use plain::{Id, folder_of};

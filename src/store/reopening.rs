@@ -123,6 +123,11 @@ impl Link {
         vfs::stray_log(self.file?)
     }
 
+    /// Whether this process alone uses the file, with a log or an index that has lost its name.
+    pub fn holds_removed_log_alone(&self) -> bool {
+        self.file.is_some_and(|file| vfs::is_removed_and_held_alone(|one| one == file))
+    }
+
     /// Whether this process may not write the file, as of now.
     pub fn read_only(&self) -> bool {
         match hindrance_to_write(&self.real) {

@@ -19,8 +19,8 @@ mod frames;
 mod index;
 mod marks;
 
-pub use common_log::stray as stray_log;
-pub use descriptors::{check_all as check_descriptors, is_revoked};
+pub use common_log::{is_removed_and_held_alone, stray as stray_log};
+pub use descriptors::{check_all as check_descriptors, is_revoked, revoke_all as revoke_descriptors};
 pub use index::refusal;
 pub use marks::is_used_by_others;
 

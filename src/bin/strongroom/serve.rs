@@ -8,6 +8,7 @@ mod metrics;
 mod network;
 mod socket;
 pub mod status;
+pub mod undumpable;
 mod unit;
 pub mod walls;
 
@@ -78,6 +79,7 @@ impl Run for Serve {
         if let Some(unit) = self.print_unit {
             return Ok(Answer::text(unit.text(context)?));
         }
+        undumpable::begin()?;
         let mut config = context.config()?.clone();
         if let Some(socket) = &self.socket {
             config.service.socket = socket.clone();
@@ -115,6 +117,7 @@ impl Run for Serve {
         let server = Server::new(config, &accounts)?;
         self.metrics.serve(monitor, metrics::Source::new(server))?;
         prepare(server);
+        undumpable::release_removed_logs(server.tokens());
         let mut all: Vec<Listener> = Vec::new();
         for socket in sockets {
             all.push(Box::new(move || listeners::run(listeners::at_socket(server, admission, socket))));

@@ -11,6 +11,7 @@
 use super::marks::{self, Mark};
 use super::{descriptors, index};
 use crate::lock::locked;
+use crate::store::busy::users_of;
 use crate::store::place::{FileId, identity};
 use std::ffi::OsStr;
 use std::fs;
@@ -19,6 +20,7 @@ use std::os::fd::RawFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard};
+use std::time::{Duration, Instant};
 
 /// A log and its index.
 type Pair = [FileId; 2];
@@ -29,6 +31,10 @@ type Found = (Option<Pair>, Option<Names>);
 /// What SQLite adds to the name of the file.
 const SUFFIXES: [&str; 2] = ["-wal", "-shm"];
 
+/// How long a service that is not dumpable has to give up a removed pair, and how often that is checked.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
 /// A connection to a token's file.
 struct User {
     /// The address of SQLite's structure.
@@ -36,6 +42,7 @@ struct User {
     /// The [`descriptors::generation`] in which it was opened.
     generation: u32,
     file: FileId,
+    descriptor: RawFd,
     token: PathBuf,
     /// The names under which the connection looks for log and index.
     names: Names,
@@ -82,10 +89,10 @@ pub fn begin(connection: usize, file: RawFd, log: &Path) -> Result<(), Refusal> 
     // A process does not see its own marks.
     let (pair, elsewhere) = match users.iter().find(|user| user.file == id && user.pair.is_some()) {
         Some(user) => pair_of_this_process(user, &names)?,
-        None => pair_of_others(file, &names)?,
+        None => await_pair_of_others(file, &token, &names)?,
     };
     let generation = descriptors::generation();
-    users.push(User { connection, generation, file: id, token, names, pair, elsewhere });
+    users.push(User { connection, generation, file: id, descriptor: file, token, names, pair, elsewhere });
     Ok(())
 }
 
@@ -99,9 +106,25 @@ fn pair_of_this_process(user: &User, names: &Names) -> Result<Found, Refusal> {
     open_in("self", |pair| Some(pair) == user.pair).ok_or(Refusal::Removed(0))
 }
 
+/// As [`pair_of_others`], but gives a process whose descriptors are hidden time to release a removed pair.
+fn await_pair_of_others(file: RawFd, token: &Path, names: &Names) -> Result<Found, Refusal> {
+    let deadline = Instant::now() + RELEASE_TIMEOUT;
+    let is_hidden = |process: i32| {
+        fs::read_link(format!("/proc/{process}/cwd"))
+            .is_err_and(|error| error.kind() == ErrorKind::PermissionDenied)
+    };
+    loop {
+        match pair_of_others(file, token, names) {
+            Err(Refusal::Removed(process)) if is_hidden(process) && Instant::now() < deadline => {}
+            found => return found,
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
 /// The pair that other processes use. If nobody uses the file, there is none: then log and index are the files that
 /// their names lead to.
-fn pair_of_others(file: RawFd, names: &Names) -> Result<Found, Refusal> {
+fn pair_of_others(file: RawFd, token: &Path, names: &Names) -> Result<Found, Refusal> {
     let Some(theirs) = marks::of_others(file, None) else { return Ok((None, None)) };
     let is_theirs = |pair: Pair| mark_of(pair, names).has_pair_of(theirs.0);
     if let Some(pair) = pair_of(names).filter(|pair| is_theirs(*pair)) {
@@ -109,7 +132,10 @@ fn pair_of_others(file: RawFd, names: &Names) -> Result<Found, Refusal> {
     }
     match Refusal::of(mark_of(Pair::default(), names), theirs) {
         Refusal::Removed(process) if process > 0 => {
-            open_in(&process.to_string(), is_theirs).ok_or(Refusal::Removed(process))
+            // This one may hide its descriptors, as a service does, while another one does not.
+            let open = |process: u32| open_in(&process.to_string(), is_theirs);
+            let found = open(process.unsigned_abs()).or_else(|| users_of(token).into_iter().find_map(open));
+            found.ok_or(Refusal::Removed(process))
         }
         refusal => Err(refusal),
     }
@@ -175,6 +201,20 @@ pub fn stray(file: FileId) -> Option<(PathBuf, PathBuf)> {
         user.elsewhere = open_in("self", |found| found == pair)?.1;
     }
     Some((user.names[0].clone(), user.elsewhere.as_ref()?[0].clone()))
+}
+
+/// Whether this process uses one of the `wanted` files with a log or an index that has lost its name, and no other process
+/// uses that file.
+pub fn is_removed_and_held_alone(wanted: impl Fn(FileId) -> bool) -> bool {
+    let has_lost = |name: &PathBuf, file: FileId| {
+        identity(name).map_or_else(|error| error.kind() == ErrorKind::NotFound, |now| now != file)
+    };
+    users().iter().filter(|user| wanted(user.file)).any(|user| {
+        user.pair.is_some_and(|pair| user.names.iter().zip(pair).any(|(name, file)| has_lost(name, file)))
+            && identity(&user.token).ok() == Some(user.file)
+            && descriptors::is_intact(user.descriptor)
+            && !marks::is_used_by_others(user.descriptor)
+    })
 }
 
 fn names_of(file: &Path) -> Names {

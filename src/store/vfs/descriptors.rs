@@ -115,6 +115,11 @@ pub fn check_all() {
     table_mut().revoke_if_lost();
 }
 
+/// Closes all descriptors, so that every store opens its files again. The caller holds `GATE` for writing.
+pub fn revoke_all() {
+    table_mut().revoke();
+}
+
 /// Whether SQLite may use this descriptor, as far as is known without a system call.
 pub fn is_live(number: RawFd) -> bool {
     table().find(number).is_none_or(|tracked| tracked.offset.is_some())

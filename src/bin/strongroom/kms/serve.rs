@@ -6,6 +6,7 @@ use super::tls::Tls;
 use super::unit;
 use crate::context::Context;
 use crate::output::{self, Answer, Failure, Outcome};
+use crate::serve::undumpable;
 use crate::service::newcomers::Newcomers;
 use crate::service::{STAYS_DOWN, metrics};
 use std::io::Write;
@@ -75,6 +76,7 @@ impl Serve {
         if self.print_unit {
             return Ok(Answer::text(unit::text(context, &config)?));
         }
+        undumpable::begin()?;
         let memory = usable_memory(context.config()?.service.memory_mib);
         let tls = Tls::new(&config)?;
         // The slot's `defaults` are for programs.
@@ -127,6 +129,7 @@ fn logged_in(
 ) -> Result<Vec<Account>, Failure> {
     // Never freed: threads use it to the end.
     let host: &'static Host = Box::leak(Box::new(Host::new(vec![slot.clone()])?));
+    undumpable::release_removed_logs(host.tokens());
     let mut accounts = Vec::new();
     for person in people {
         let account = Account::new(host, slot.id, person, allowed.to_vec())?;
