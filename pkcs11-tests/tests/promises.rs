@@ -2,12 +2,17 @@
 //! command, every user tries every key on all data, and in operations that began before. A small model says what each of them
 //! may do (`src/promises/model.rs`, which is the page to review).
 //!
+//! A second kind of sequence adds certificates, restores, locks and AWS KMS, and checks the invariants of
+//! `src/promises/invariants/checks.rs` after each step.
+//!
 //! A failure prints the shortest sequence that shows it, as commands for a shell. `PROMISES=10` plays ten times as many
 //! sequences, and `PROMISES_SEED` is the first one's seed. To look past known faults, name their rules in `PROMISES_LEAVE_OUT`:
 //! `OperationsEnd,AllAreShared` (`src/promises/rules.rs`).
 
 use pkcs11_tests::promises::commands::Step;
 use pkcs11_tests::promises::house::House;
+use pkcs11_tests::promises::invariants::scenarios::SCENARIOS;
+use pkcs11_tests::promises::invariants::{self, Runner, Template};
 use pkcs11_tests::promises::model::{Model, Relation};
 use pkcs11_tests::promises::rules::Rule;
 use pkcs11_tests::promises::search::{self, search};
@@ -19,6 +24,13 @@ use pkcs11_tests::promises::user;
 #[ignore = "a role of the tests below"]
 fn role_user() {
     user::play();
+}
+
+/// A role: a program that inspects the token or stays idle.
+#[test]
+#[ignore = "a role of the tests below"]
+fn role_program() {
+    invariants::program::play();
 }
 
 /// The model of so many tokens, without the rules that somebody wants to look past.
@@ -69,4 +81,27 @@ fn each_breach_would_be_seen() {
     let mut house = House::new(two.copies(), "role_user");
     Rule::OF_CLONES.iter().for_each(|(rule, steps)| play(*rule, steps, &mut house, 2));
     assert!(broken.is_empty(), "{} rules are broken: {broken:?}", broken.len());
+}
+
+#[test]
+fn invariants_hold_in_random_sequences() {
+    let template = Template::default();
+    invariants::search([(); 2].map(|()| Runner::new(&template, "role_program")).into(), 6);
+}
+
+#[test]
+fn invariants_hold_in_fixed_scenarios() {
+    let template = Template::default();
+    let mut runner = Runner::new(&template, "role_program");
+    let mut failed = Vec::new();
+    for (name, key, actions) in SCENARIOS {
+        match runner.play(*key, actions.iter().copied(), actions.len()) {
+            Ok(played) => assert!(played.starts_with(actions), "{name}: only {played:?} applied"),
+            Err(failure) => {
+                println!("\n{name}: {failure}");
+                failed.push(name);
+            }
+        }
+    }
+    assert!(failed.is_empty(), "these scenarios violate an invariant: {failed:#?}");
 }

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// The manual promises that a change holds in all processes after 50 ms.
-const HOLDS_AFTER: Duration = Duration::from_millis(55);
+pub const HOLDS_AFTER: Duration = Duration::from_millis(55);
 
 /// Where a token and the model do not agree.
 #[derive(Clone, Debug, PartialEq, Eq)]

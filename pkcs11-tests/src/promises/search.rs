@@ -39,14 +39,17 @@ pub fn play<S: Site>(
 }
 
 /// Leaves out steps for as long as the rest still shows the same.
-fn shorten(mut steps: Vec<Step>, mut shows: impl FnMut(&[Step]) -> bool) {
-    let mut place = steps.len();
-    while place > 0 {
-        place -= 1;
-        let mut fewer = steps.clone();
-        fewer.remove(place);
-        if shows(&fewer) {
-            steps = fewer;
+pub(super) fn shorten<T: Clone>(mut steps: Vec<T>, mut shows: impl FnMut(&[T]) -> bool) {
+    // Without one step, another one may become unnecessary too.
+    let mut length = usize::MAX;
+    while steps.len() < length {
+        length = steps.len();
+        for place in (0..length).rev() {
+            let mut fewer = steps.clone();
+            fewer.remove(place);
+            if shows(&fewer) {
+                steps = fewer;
+            }
         }
     }
 }
@@ -68,19 +71,24 @@ fn agrees<S: Site>(house: &mut House<S>, seed: u64, model: &Model) -> bool {
     false
 }
 
-/// Plays random sequences in several houses at once. Fails if one of them shows a disagreement. With the
-/// variable `PROMISES`, there are so many times as many. `PROMISES_SEED` is the first one's seed.
+/// Plays random sequences in several houses at once. Fails if one of them shows a disagreement.
 pub fn search<S: Site + Send>(houses: Vec<House<S>>, model: &Model, count: u64) {
+    try_seeds(houses, count, |house, seed| agrees(house, seed, model));
+}
+
+/// Tries `count` seeds, with one thread for each player. Panics unless all pass. The variable `PROMISES` multiplies the
+/// count, and `PROMISES_SEED` is the first seed.
+pub(super) fn try_seeds<P: Send>(players: Vec<P>, count: u64, passes: impl Fn(&mut P, u64) -> bool + Sync) {
     let (first, count) = (setting("PROMISES_SEED", 1), count * setting("PROMISES", 1));
     let (next, broken) = (AtomicU64::new(first), AtomicU64::new(0));
-    let work = |mut house: House<S>| {
+    let work = |mut player: P| {
         let seeds = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
         for seed in seeds.take_while(|seed| *seed < first + count) {
-            broken.fetch_add(u64::from(!agrees(&mut house, seed, model)), Ordering::Relaxed);
+            broken.fetch_add(u64::from(!passes(&mut player, seed)), Ordering::Relaxed);
         }
     };
     std::thread::scope(|scope| {
-        let workers: Vec<_> = houses.into_iter().map(|house| scope.spawn(|| work(house))).collect();
+        let workers: Vec<_> = players.into_iter().map(|player| scope.spawn(|| work(player))).collect();
         workers.into_iter().for_each(|worker| worker.join().expect("a worker"));
     });
     assert_eq!(broken.into_inner(), 0, "so many of {count} sequences break a promise");

@@ -9,11 +9,12 @@ use std::sync::OnceLock;
 use std::time::{Duration, SystemTime};
 
 /// The environment that all commands have.
-pub const SECRETS: [(&str, &str); 4] = [
+pub const SECRETS: [(&str, &str); 5] = [
     ("STRONGROOM_OFFICER_PASSWORD", "87654321"),
     ("STRONGROOM_PASSWORD", "12345678"),
     ("STRONGROOM_DESTINATION_PIN", "12345678"),
     ("STRONGROOM_BACKUP_PASSPHRASE", "a-long-passphrase"),
+    ("STRONGROOM_NEW_PASSWORD", "12345678"),
 ];
 
 /// Environment variables.
@@ -43,6 +44,8 @@ pub trait Site {
 pub struct Fresh {
     folder: tempfile::TempDir,
     tokens: usize,
+    /// The arguments of the commands that made them.
+    commands: Vec<String>,
 }
 
 /// Copies of fresh tokens in a folder, with a clock of their own.
@@ -83,23 +86,49 @@ const KDF: &str = "\\n[slot.kdf]\\nmemory_kib = 8192\\npasses = 1\\n";
 
 impl Fresh {
     pub fn new(tokens: usize) -> Fresh {
+        Fresh::prepared(tokens, &[])
+    }
+
+    /// `extra`: the arguments of commands that run before the clone is made, separated by spaces.
+    pub fn prepared(tokens: usize, extra: &[String]) -> Fresh {
         let (folder, config) = cheap_config();
         let text: String =
             SLOTS[..tokens].iter().map(|slot| format!("{slot}{KDF}").replace("\\n", "\n")).collect();
         std::fs::write(&config, text).expect("configuration");
-        let run = |words: &[&str]| {
-            let mut command = std::process::Command::new(tool_path());
-            command.current_dir(folder.path()).args(words).envs(SECRETS).env("STRONGROOM_CONFIG", &config);
-            let done = command.output().expect("strongroom");
-            assert!(done.status.success(), "{words:?}: {}", String::from_utf8_lossy(&done.stderr));
-        };
-        run(&["cluster", "activate"]);
-        USERS.iter().for_each(|user| run(&["user", "create", user]));
+        let mut commands = vec!["cluster activate".to_owned()];
+        commands.extend(USERS.map(|user| format!("user create {user}")));
+        commands.extend_from_slice(extra);
         if tokens > 1 {
-            run(&["backup", "create", "--out", "first"]);
-            run(&["--slot", "1", "backup", "restore", "first"]);
+            commands
+                .extend(["backup create --out first", "--slot 1 backup restore first"].map(str::to_owned));
         }
-        Fresh { folder, tokens }
+        for arguments in &commands {
+            let mut command = std::process::Command::new(tool_path());
+            command.current_dir(folder.path()).args(arguments.split(' ')).envs(SECRETS);
+            let done = command.env("STRONGROOM_CONFIG", &config).output().expect("strongroom");
+            assert!(done.status.success(), "{arguments}: {}", String::from_utf8_lossy(&done.stderr));
+        }
+        Fresh { folder, tokens, commands }
+    }
+
+    pub fn folder(&self) -> &Path {
+        self.folder.path()
+    }
+
+    /// Copies the tokens and their configuration into an existing folder.
+    pub fn copy_to(&self, folder: &Path) {
+        for file in std::fs::read_dir(self.folder()).expect("fresh tokens").flatten() {
+            std::fs::copy(file.path(), folder.join(file.file_name())).expect("a copy");
+        }
+    }
+
+    /// The lines of a shell script that makes the same tokens.
+    pub fn script(&self) -> Vec<String> {
+        let mut lines = vec!["cd $(mktemp -d); export STRONGROOM_CONFIG=$PWD/config.toml".to_owned()];
+        lines.push(format!("export {}", SECRETS.map(|(name, value)| format!("{name}={value}")).join(" ")));
+        lines.extend(SLOTS[..self.tokens].iter().map(|slot| format!("printf '{slot}{KDF}' >>config.toml")));
+        lines.extend(self.commands.iter().map(|arguments| format!("strongroom {arguments}")));
+        lines
     }
 
     pub fn copies(&self) -> Copies<'_> {
@@ -129,9 +158,7 @@ impl Site for Copies<'_> {
         let _ = std::fs::remove_dir_all(self.folder());
         self.count += 1;
         std::fs::create_dir(self.folder()).expect("folder");
-        for file in std::fs::read_dir(self.fresh.folder.path()).expect("fresh tokens").flatten() {
-            std::fs::copy(file.path(), self.folder().join(file.file_name())).expect("a copy");
-        }
+        self.fresh.copy_to(&self.folder());
         self.set_clock(0);
         let config = self.folder().join("config.toml");
         if !self.is_at_service {
@@ -176,24 +203,11 @@ impl Site for Copies<'_> {
     }
 
     fn setup(&self, has_dates: bool) -> Vec<String> {
-        let mut lines = vec!["cd $(mktemp -d); export STRONGROOM_CONFIG=$PWD/config.toml".to_owned()];
-        lines.extend(SECRETS.iter().map(|(name, value)| format!("export {name}={value}")));
-        lines.extend(
-            SLOTS[..self.fresh.tokens].iter().map(|slot| format!("printf '{slot}{KDF}' >>config.toml")),
-        );
+        let mut lines = self.fresh.script();
         lines.push(
             r#"id() { strongroom --json --user alice key info "$1" | grep -o '"id":"[^"]*' | cut -c7-; }"#
                 .into(),
         );
-        lines.push(format!(
-            "strongroom cluster activate; for u in {}; do strongroom user create $u; done",
-            USERS.join(" ")
-        ));
-        if self.fresh.tokens > 1 {
-            lines.push(
-                "strongroom backup create --out first; strongroom --slot 1 backup restore first".into(),
-            );
-        }
         if self.is_at_service {
             lines.push("# Here users reach the token through `strongroom serve`.".into());
         }

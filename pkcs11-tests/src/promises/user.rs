@@ -92,7 +92,7 @@ impl Operation {
 }
 
 /// One part in, one part out.
-fn cipher(
+pub(super) fn cipher(
     module: &Module,
     session: CK_SESSION_HANDLE,
     key: CK_OBJECT_HANDLE,
@@ -128,13 +128,13 @@ struct Seat {
     operations: BTreeMap<(String, Operation), Begun>,
 }
 
-fn open(module: &Module, slot: CK_SLOT_ID) -> CK_SESSION_HANDLE {
+pub(super) fn open(module: &Module, slot: CK_SLOT_ID) -> CK_SESSION_HANDLE {
     let mut session = 0;
     check(call!(module, C_OpenSession, slot, RW, null_mut(), None, &mut session)).expect("C_OpenSession");
     session
 }
 
-fn text(
+pub(super) fn text(
     module: &Module,
     session: CK_SESSION_HANDLE,
     key: CK_OBJECT_HANDLE,

@@ -1,0 +1,137 @@
+//! The invariants, and the checks that need only a key's state and the history of the sequence.
+
+use super::state::KeyState;
+use std::collections::BTreeSet;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Invariant {
+    /// A key has exactly one active version, which signs or encrypts. Otherwise the owner deleted that version, or the
+    /// output of the command says what to do.
+    OneActiveVersion,
+    /// A version that nobody deleted exists, and a restore brings back those of its backup.
+    NoVersionIsLost,
+    /// What was encrypted while a version was active decrypts as long as that version exists, by command and through KMS.
+    DataDecrypts,
+    /// The certificate and the public key with the key's label or CKA_ID belong to the active version, also in a clone.
+    CertificateMatches,
+    /// `--finish` and the import of its certificate activate the pending version.
+    RotationFinishes,
+    /// A version that `--retire-now` retired never signs or encrypts again, unless its owner resumes it.
+    RetiredStaysRetired,
+    /// A program that logged in before a lock is logged out, whenever it makes its next call.
+    LockEndsLogins,
+    /// Only `user unlock` and `user set-password` lift a lock.
+    LockHolds,
+    /// A command that applies to the token's state succeeds.
+    CommandSucceeds,
+}
+
+#[derive(Clone, Debug)]
+pub struct Violation {
+    pub invariant: Invariant,
+    pub detail: String,
+}
+
+pub type Checked<T = ()> = Result<T, Violation>;
+
+impl Invariant {
+    pub(super) fn violated(self, detail: String) -> Violation {
+        Violation { invariant: self, detail }
+    }
+
+    pub(super) fn require(self, holds: bool, detail: impl FnOnce() -> String) -> Checked {
+        if holds { Ok(()) } else { Err(self.violated(detail())) }
+    }
+}
+
+/// What a sequence did to the versions of its key. Versions are named by CKA_UNIQUE_ID.
+#[derive(Default)]
+pub struct History {
+    /// The versions that must exist.
+    pub live: BTreeSet<String>,
+    /// All versions that ever existed, in the order in which they appeared.
+    pub order: Vec<String>,
+    /// The versions that `--retire-now` retired.
+    pub compromised: BTreeSet<String>,
+    /// The key may be without an active version: the owner deleted it, or was told.
+    pub may_lack_active: bool,
+    /// The versions that were suspended at the last check.
+    suspended: BTreeSet<String>,
+    /// The output of all commands since the last check.
+    pub output: String,
+}
+
+impl History {
+    /// Checks the state after a step, and records it.
+    pub fn check(&mut self, state: &KeyState) -> Checked {
+        let output = std::mem::take(&mut self.output);
+        let lost = self.live.iter().find(|id| state.version(id).is_none());
+        Invariant::NoVersionIsLost.require(lost.is_none(), || format!("{lost:?} is not among {state}"))?;
+        for version in &state.versions {
+            self.live.insert(version.id.clone());
+            if !self.order.contains(&version.id) {
+                self.order.push(version.id.clone());
+            }
+        }
+
+        let is_explained = self.may_lack_active || output.contains("key rotate");
+        Invariant::OneActiveVersion.require(!state.lacks_active() || is_explained, || {
+            format!("no version is active, and the output does not name `key rotate`: {state}")
+        })?;
+        self.may_lack_active = state.lacks_active();
+
+        let is_explained = |id: &String| self.suspended.contains(id) || output.contains("suspended");
+        let silent = state.active().filter(|active| active.suspended && !is_explained(&active.id));
+        Invariant::OneActiveVersion.require(silent.is_none(), || {
+            format!("the active version is suspended, and the output does not say so: {state}")
+        })?;
+        let suspended = state.versions.iter().filter(|version| version.suspended);
+        self.suspended = suspended.map(|version| version.id.clone()).collect();
+
+        check_active(state)?;
+        check_public_objects(state)?;
+        let revived = state.versions.iter().find(|one| one.works && self.compromised.contains(&one.id));
+        revived.map_or(Ok(()), |version| {
+            Err(Invariant::RetiredStaysRetired.violated(format!("{} works again: {state}", version.label)))
+        })
+    }
+}
+
+/// Checks a clone after `key replicate`.
+pub fn check_clone(clone: &KeyState, source: &KeyState) -> Checked {
+    let in_clone = |violation: Violation| Violation {
+        detail: format!("in the clone, {}", violation.detail),
+        ..violation
+    };
+    let has_active = Invariant::OneActiveVersion
+        .require(clone.active().is_some(), || format!("no version is active: {clone}"));
+    let same_active = clone.active().map(|one| &one.id) == source.active().map(|one| &one.id);
+    let has_certificate = Invariant::CertificateMatches
+        .require(!same_active || !source.is_certified() || clone.is_certified(), || {
+            format!("the active version has no certificate with its label: {clone}")
+        });
+    has_active
+        .and(check_active(clone))
+        .and(check_public_objects(clone))
+        .and(has_certificate)
+        .map_err(in_clone)
+}
+
+fn check_active(state: &KeyState) -> Checked {
+    let labelled = state.versions.iter().filter(|version| version.label == state.label).count();
+    Invariant::OneActiveVersion.require(labelled <= 1, || format!("several versions are active: {state}"))?;
+    let is_usable = state.active().is_none_or(|active| !active.retired && (active.works || active.suspended));
+    Invariant::OneActiveVersion.require(is_usable, || format!("the active version does not work: {state}"))
+}
+
+fn check_public_objects(state: &KeyState) -> Checked {
+    let Some(active) = state.active() else { return Ok(()) };
+    // Programs pair a key with its certificate by label or by CKA_ID.
+    let mut paired =
+        state.public.iter().filter(|one| one.label == state.label || one.key_id == active.key_id);
+    let Some(wrong) = paired.find(|one| !one.belongs_to(active)) else { return Ok(()) };
+    let kind = if wrong.is_certificate { "certificate" } else { "public key" };
+    let detail =
+        format!("the {kind} {} has the active version's label or CKA_ID, and another key", wrong.label);
+    Err(Invariant::CertificateMatches.violated(format!("{detail}: {state}")))
+}

@@ -1,0 +1,43 @@
+//! Fixed sequences. Each violated an invariant in some build, so they do not depend on the luck of a seed.
+
+use super::Action::{self, *};
+use super::Backup::{First, Latest};
+use super::Restore::{Key, Token, User};
+use super::TestKey::{self, OwnedByKms, Pair, SharedWithKms};
+
+/// A name, the key, and actions that must all apply.
+pub type Scenario = (&'static str, TestKey, &'static [Action]);
+
+pub const SCENARIOS: &[Scenario] = &[
+    ("idle until the unlock", Pair, &[Lock, Unlock, WakePrograms]),
+    ("idle until a new password", Pair, &[Lock, SetPassword, WakePrograms]),
+    ("idle until a restore of the token", Pair, &[Lock, Unlock, Restore(Token, First), WakePrograms]),
+    ("idle until a restore of the user", Pair, &[Lock, Unlock, Restore(User, First), WakePrograms]),
+    (
+        "a restore between login and lock",
+        Pair,
+        &[Lock, Unlock, WakePrograms, StartPrograms, Restore(Token, First), Lock, Unlock, WakePrograms],
+    ),
+    ("restores keep a lock", Pair, &[Lock, Restore(Token, First), Restore(User, First)]),
+    ("a backup with a pending pair", Pair, &[BeginRotation, BackUp, FinishRotation, Restore(Token, Latest)]),
+    (
+        "a backup with a pending secret key",
+        SharedWithKms,
+        &[BeginRotation, BackUp, FinishRotation, Restore(Token, Latest)],
+    ),
+    (
+        "a deleted user from before a rotation",
+        Pair,
+        &[BeginRotation, FinishRotation, DeleteOwner, Restore(User, First)],
+    ),
+    ("a KMS user from before a rotation", OwnedByKms, &[BeginRotation, Restore(User, First)]),
+    (
+        "a deleted KMS key from before a rotation",
+        OwnedByKms,
+        &[BeginRotation, DeleteKey, Restore(Key, First)],
+    ),
+    ("the active version is deleted", Pair, &[BeginRotation, FinishRotation, DeleteActive]),
+    ("a backup from before --retire-now", Pair, &[RetireNow, Restore(Token, First)]),
+    ("KMS and a rotation that is given up", SharedWithKms, &[BeginRotation, GiveUpRotation]),
+    ("a clone after a rotation", Pair, &[BeginRotation, ImportCertificate, Replicate]),
+];
