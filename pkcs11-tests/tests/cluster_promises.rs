@@ -1,5 +1,7 @@
 //! Tests whether what owners do to their keys holds on all hosts of a cluster, also if two of them are cut off from each
 //! other meanwhile. `promises.rs` has the same for one token and its clone, and says how to use this test.
+//!
+//! It also checks that a lock ends the logins of idle programs on other hosts.
 
 #[path = "cluster/hosts.rs"]
 #[allow(dead_code)]
@@ -7,7 +9,8 @@ mod hosts;
 
 use hosts::{A, C, Hosts, soon};
 use pkcs11_tests::promises::commands::Command;
-use pkcs11_tests::promises::house::House;
+use pkcs11_tests::promises::house::{HOLDS_AFTER, House};
+use pkcs11_tests::promises::invariants::program::{self, Program};
 use pkcs11_tests::promises::model::{Day, Model, Relation, USERS};
 use pkcs11_tests::promises::rules::Rule;
 use pkcs11_tests::promises::search::{self, search};
@@ -21,6 +24,13 @@ use std::time::{Duration, SystemTime};
 #[ignore = "a role of the test below"]
 fn role_user() {
     user::play();
+}
+
+/// A role: a program that stays idle.
+#[test]
+#[ignore = "a role of the test below"]
+fn role_program() {
+    program::play();
 }
 
 const DAY: Duration = Duration::from_secs(86_400);
@@ -145,9 +155,34 @@ impl Site for Pair {
     }
 }
 
+/// A program on the second host is idle while the first host locks its user and lifts the lock. A host that is cut off
+/// meanwhile never sees the user locked.
+fn a_lock_ends_idle_logins_on_other_hosts(pair: &mut Pair) {
+    let config = pair.begin();
+    let mut idle = Program::start(&config, "role_program");
+    for (lift, is_cut_off) in [("unlock", false), ("set-password", true), ("unlock", true)] {
+        idle.log_in(&config, 1, "alice", "web").expect("a login");
+        assert!(idle.is_logged_in());
+        pair.settle(Relation::Connected);
+        if is_cut_off {
+            pair.happens(&Command::CutOff, 0);
+        }
+        for verb in ["lock", lift] {
+            pair.hosts.strongroom(A, &["user", verb, "alice"], SECRETS[1].1);
+        }
+        pair.happens(&Command::Heal, 0);
+        pair.settle(Relation::Connected);
+        std::thread::sleep(HOLDS_AFTER);
+        assert!(!idle.is_logged_in(), "still logged in after lock and {lift}; cut off: {is_cut_off}");
+    }
+}
+
 #[test]
 fn what_is_done_to_a_key_holds_on_all_hosts() {
-    let mut house = House::new(Pair::new(), "role_user");
+    // Both parts share one cluster, which takes long to start.
+    let mut pair = Pair::new();
+    a_lock_ends_idle_logins_on_other_hosts(&mut pair);
+    let mut house = House::new(pair, "role_user");
     let model = |left_out: &[Rule]| Model::new(2, Relation::Connected, left_out);
     for (rule, steps) in Rule::OF_HOSTS {
         assert!(
