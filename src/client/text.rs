@@ -55,6 +55,10 @@ pub fn log_message(text: &str) -> String {
 /// Rewrites serialized JSON so that unsafe characters in its strings are `\uXXXX` escapes (RFC 8259 §7). The values do not
 /// change. Newlines stay: valid JSON has them only between tokens.
 pub fn escape_json(json: &str) -> Cow<'_, str> {
+    // Every audit entry passes here, and most are plain ASCII. A serializer has escaped the C0 controls already.
+    if json.is_ascii() && !json.as_bytes().contains(&0x7f) {
+        return Cow::Borrowed(json);
+    }
     escape_with(json, &['\n'], |c, out| {
         for unit in c.encode_utf16(&mut [0; 2]) {
             // Writing to a string cannot fail.
