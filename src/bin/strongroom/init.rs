@@ -20,7 +20,8 @@ use strongroom::token::{Access, MAX_PIN_LENGTH, Role};
 #[derive(clap::Args)]
 #[command(
     after_help = "One choice cannot be undone: the reset policy says whether an officer can give a user a new password and \
-                  keep the user's keys (the default). If you type the passwords at a terminal, you are asked for it."
+                  keep the user's keys (the default). If you type the passwords at a terminal, you are asked for it; \
+                  otherwise --reset-policy or `reset_policy` in the slot's configuration decides."
 )]
 pub struct Init {
     /// The token's label, which programs show; at most 32 bytes.
