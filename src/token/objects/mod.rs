@@ -185,7 +185,7 @@ impl Token {
         }
         let (_, key) = self.resolve_for(access, Operation::Copy, handle)?;
         let note = Note::of(Event::Copy).detail("from", key.id());
-        let note = note.detail("attributes", names(&changes));
+        let note = changes::with_values(note.detail("attributes", names(&changes)), &changes);
         let copy = template::copy(key.object(), changes, policy::asker(access.login))?;
         attacks::may_become(self.allowed(), key.object(), &copy)?;
         Ok((copy, note))
