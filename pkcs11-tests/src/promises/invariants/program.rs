@@ -35,7 +35,7 @@ impl Program {
         KeyState::parse(label, &serde_json::from_str(&self.0.ask("report now")).expect("JSON"))
     }
 
-    /// Whether a key that it found at its login still works, it can make a private key, or its session is still a user's.
+    /// Whether a key that it had at its login still works, or its session is still a user's.
     pub fn is_logged_in(&mut self) -> bool {
         self.0.ask("probe now") == "true"
     }
@@ -52,6 +52,8 @@ struct Client {
     session: CK_SESSION_HANDLE,
     label: String,
     keys: Vec<(CK_OBJECT_CLASS, CK_OBJECT_HANDLE)>,
+    /// A private session key, so that there is a key to use also when the one under test is deleted.
+    session_key: CK_OBJECT_HANDLE,
 }
 
 impl Client {
@@ -61,6 +63,8 @@ impl Client {
         self.session = open(&self.module, slot);
         self.module.login(self.session, CKU_USER, format!("{user}:{}", SECRETS[1].1).as_bytes())?;
         self.keys = self.find([CKO_PRIVATE_KEY, CKO_SECRET_KEY]);
+        let private = [number(CKA_VALUE_LEN, 32), yes(CKA_PRIVATE), yes(CKA_ENCRYPT)];
+        self.session_key = self.module.generate(self.session, CKM_AES_KEY_GEN, &private)?;
         Ok(())
     }
 
@@ -91,11 +95,7 @@ impl Client {
 
     fn is_logged_in(&self) -> bool {
         // The keys come first: the very first call after the idle time must fail.
-        if self.keys.iter().any(|key| self.works(*key)) {
-            return true;
-        }
-        let private = [number(CKA_VALUE_LEN, 32), yes(CKA_PRIVATE)];
-        if self.module.generate(self.session, CKM_AES_KEY_GEN, &private).is_ok() {
+        if self.keys.iter().chain([&(CKO_SECRET_KEY, self.session_key)]).any(|key| self.works(*key)) {
             return true;
         }
         let mut info = CK_SESSION_INFO::default();
@@ -133,7 +133,8 @@ impl Client {
 
 /// The process of a [`Program`].
 pub fn play() {
-    let mut client = Client { module: Module::load(), session: 0, label: String::new(), keys: Vec::new() };
+    let mut client =
+        Client { module: Module::load(), session: 0, label: String::new(), keys: Vec::new(), session_key: 0 };
     role::play(|request, rest| match request {
         "login" => {
             let [config, slot, user, label] = rest.split('|').collect::<Vec<_>>()[..] else {
