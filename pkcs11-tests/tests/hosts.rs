@@ -319,6 +319,53 @@ fn unauthenticated_connections_stay_within_a_memory_limit() {
 }
 
 #[test]
+fn after_a_renewal_a_copy_of_the_token_is_no_host_and_tickets_have_ended() {
+    let (mut site, stranger) = (Site::new(1), Site::new(0));
+    let (client, invitation) = (site.enroll("web1", &[]), site.invite("web2"));
+    let (module, session, key) = signer(&client);
+    site.hosts[0].kill();
+    let copy = site.machine("copy");
+    std::fs::create_dir(site.folder.path().join("copy")).expect("a folder");
+    std::fs::copy(&site.config, &copy).expect("a copy");
+    for name in ["token.db", "token.db-wal", "token.seal"] {
+        std::fs::copy(site.folder.path().join(name), copy.with_file_name(name)).expect(name);
+    }
+    let mut thief = Host { config: copy, address: site.hosts[0].address.clone(), service: None };
+    let before = answer(&site.config, &["serve", "host-key"]);
+    let renewed = answer(&site.config, &["serve", "host-key", "--renew"]);
+    assert_ne!(before["line"], renewed["line"]);
+    assert_eq!(renewed["clients"], serde_json::json!(["web1"]));
+    let line = renewed["line"].as_str().expect("a line");
+    let log = strongroom(&site.config, &["audit", "list", "--event", "appliance-made"]).output();
+    let log = String::from_utf8(log.expect("the log").stdout).expect("text");
+    [&before, &renewed].iter().for_each(|key| has(&log, key["fingerprint"].as_str().expect("text")));
+
+    // The thief holds the host's address, and cannot keep the client by that.
+    thief.restart(&[]);
+    answer(&client, &["key", "list"]);
+    has(&refusal(&client, &["enroll", "--trust", line]), "--force");
+    answer(&client, &["enroll", "--trust", line, "--force"]);
+    for words in [&["key", "list"][..], &["enroll", "--update"]] {
+        assert!(!refusal(&client, words).is_empty());
+    }
+    thief.kill();
+
+    site.hosts[0].restart(&[]);
+    let foreign = answer(&stranger.config, &["serve", "host-key"]);
+    has(
+        &refusal(&client, &["enroll", "--trust", foreign["line"].as_str().expect("a line")]),
+        "Nothing was changed",
+    );
+    has(&refusal(&client, &["enroll", "--trust", &line[..line.len() - 1]]), "it was cut");
+    assert_eq!(answer(&client, &["enroll", "--trust", line])["hosts"], 1);
+    assert_ne!(sign(&module, session, key), CKR_OK, "its ticket has ended");
+    assert_eq!(module.login(session, CKU_USER, PIN), Ok(()));
+    assert_eq!(sign(&module, session, key), CKR_OK);
+    has(&refusal(&site.machine("web2"), &["enroll", &invitation]), "none of the hosts");
+    answer(&site.config, &["verify"]);
+}
+
+#[test]
 fn one_host_alone_is_outlived_and_found_late() {
     let mut site = Site::new(1);
     let client = site.enroll("web1", &[]);

@@ -77,6 +77,25 @@ impl Invitation {
     }
 }
 
+/// The keys of a token's hosts, as an operator carries them to a client. Written as `keys:KEY,KEY`. It is no secret.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HostKeys(pub Vec<PublicKey>);
+
+impl fmt::Display for HostKeys {
+    fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let keys: Vec<String> = self.0.iter().map(|key| BASE64_URL_SAFE_NO_PAD.encode(key)).collect();
+        write!(to, "keys:{}", keys.join(","))
+    }
+}
+
+impl HostKeys {
+    /// `None` for a line that is none, or was cut within a key.
+    pub fn parse(line: &str) -> Option<HostKeys> {
+        let key = |text| BASE64_URL_SAFE_NO_PAD.decode(text).ok()?.try_into().ok();
+        line.strip_prefix("keys:")?.split(',').map(key).collect::<Option<_>>().map(HostKeys)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

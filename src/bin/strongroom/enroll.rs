@@ -13,25 +13,36 @@ use strongroom::config::{Config, RemoteSlot};
 use strongroom::error::Error;
 use strongroom::service::command::Unreached;
 use strongroom::store::folder_of;
-use strongroom_client::enrolment::Invitation;
+use strongroom_client::enrolment::{HostKeys, Invitation};
 use strongroom_client::identity::Identity;
+use strongroom_client::tls::PublicKey;
 
 /// Make this machine a client of a token on other hosts.
 ///
 /// Makes a key here, gets its certificate, and adds the slot to the configuration: the one that --config names or the library
 /// finds, else /etc/strongroom/config.toml for root and ~/.config/strongroom/config.toml for others.
 #[derive(clap::Args)]
-#[group(id = "what", required = true, multiple = false, args = ["line", "update"])]
+#[group(skip)]
+#[command(group = clap::ArgGroup::new("what").required(true).args(["line", "update", "trust"]))]
 pub struct Enroll {
     /// The line that `strongroom serve enroll` printed on one of the hosts, or - to read it from standard input.
     line: Option<String>,
     /// Learn the keys of the cluster's present hosts instead: after one was added or removed.
     #[arg(long)]
     update: bool,
+    /// Trust exactly the hosts in this line of `strongroom serve host-key` instead: after a host's key was renewed.
+    #[arg(long, value_name = "LINE")]
+    trust: Option<String>,
+    /// With --trust: even if no host answers with these keys now.
+    #[arg(long, conflicts_with_all = ["line", "update"])]
+    force: bool,
 }
 
 impl Run for Enroll {
     fn run(&self, context: &mut Context) -> Outcome {
+        if let Some(line) = &self.trust {
+            return trust(context, line, self.force);
+        }
         let line = match self.line.as_deref() {
             None => return update(context),
             Some("-") => std::io::read_to_string(std::io::stdin()).unwrap_or_default(),
@@ -161,11 +172,7 @@ fn write(path: &Path, identity: &Identity) -> Result<(), Failure> {
 /// Believes from now on the hosts that all of the slot's hosts name which answer. So a removed host cannot name itself, as long
 /// as another one answers, too.
 fn update(context: &mut Context) -> Outcome {
-    let slot = context.remote_slot()?;
-    let Some(slot @ RemoteSlot { identity: Some(path), .. }) = &slot else {
-        return Err(Failure::new(format!("The token of slot {} is not on other hosts.", context.slot_id()))
-            .next("name the slot with --slot; `strongroom slot list` shows them."));
-    };
+    let (slot, path) = &enrolled_slot(context)?;
     let (mut lists, mut failure, mut is_current) = (Vec::new(), None, false);
     for (_, answer) in hosts::ask(slot) {
         let trouble = match answer {
@@ -186,15 +193,67 @@ fn update(context: &mut Context) -> Outcome {
         let apart = Failure::new("The slot's hosts have no member of their cluster in common.");
         return Err(failure.unwrap_or(apart.next("take a removed host out of `service` first.")));
     }
-    let mut identity = Identity::read(path).map_err(|error| Failure::new(format!("{error}.")))?;
-    let added = hosts.iter().filter(|key| !identity.hosts.contains(key)).count();
-    let (count, removed) = (hosts.len(), identity.hosts.len().saturating_sub(hosts.len() - added));
-    identity.hosts = hosts;
-    write(path, &identity)?;
+    let (count, added, removed) = replace_hosts(path, hosts)?;
     let sentence = format!(
         "This client believes the cluster's present hosts: {count} in all, {added} new, {removed} no longer.\nNext: name them \
          in `service` of slot {}, and restart the programs.",
         slot.id
     );
     Ok(Answer::done(sentence, json!({ "hosts": count, "added": added, "removed": removed })))
+}
+
+/// Trusts the keys that an operator carried here. They cannot be learnt from a host: whoever has the old key could name
+/// others.
+fn trust(context: &mut Context, line: &str, force: bool) -> Outcome {
+    let HostKeys(hosts) = HostKeys::parse(line.trim()).ok_or_else(|| {
+        Failure::usage("This is no line of `strongroom serve host-key`, or it was cut.")
+            .next("copy all of it.")
+    })?;
+    let (slot, path) = &enrolled_slot(context)?;
+    if !force && !is_answered_by(slot, path, &hosts)? {
+        return Err(Failure::new(format!(
+            "No host at {} has one of these keys and knows this client. Nothing was changed.",
+            slot.place()
+        ))
+        .next("check the line and --slot. If the host is down, or another machine answers at its address, add --force."));
+    }
+    let (count, added, removed) = replace_hosts(path, hosts)?;
+    let sentence = format!(
+        "This client trusts {count} host key(s): {added} new, {removed} removed.\nNext: restart the programs that use slot {}.",
+        slot.id
+    );
+    Ok(Answer::done(sentence, json!({ "hosts": count, "added": added, "removed": removed })))
+}
+
+/// Whether a host with one of these keys accepts this client. The line of another token would cut the client off.
+fn is_answered_by(slot: &RemoteSlot, path: &Path, hosts: &[PublicKey]) -> Result<bool, Failure> {
+    let mut identity = read(path)?;
+    identity.hosts = hosts.to_vec();
+    let mut trial = tempfile::NamedTempFile::new_in(folder_of(path)).map_err(unwritten(path))?;
+    trial.write_all(identity.text().as_bytes()).map_err(unwritten(path))?;
+    let slot = RemoteSlot { identity: Some(trial.path().to_owned()), ..slot.clone() };
+    Ok(hosts::ask(&slot).into_iter().any(|(_, answer)| answer.is_ok()))
+}
+
+/// The chosen slot, and the file with this client's key for it.
+fn enrolled_slot(context: &mut Context) -> Result<(RemoteSlot, PathBuf), Failure> {
+    let slot = context.remote_slot()?.and_then(|slot| slot.identity.clone().map(|path| (slot, path)));
+    slot.ok_or_else(|| {
+        Failure::new(format!("The token of slot {} is not on other hosts.", context.slot_id()))
+            .next("name the slot with --slot; `strongroom slot list` shows them.")
+    })
+}
+
+fn read(path: &Path) -> Result<Identity, Failure> {
+    Identity::read(path).map_err(|error| Failure::new(format!("{error}.")))
+}
+
+/// Writes other host keys into the client's file. Returns how many there are, how many are new, and how many are gone.
+fn replace_hosts(path: &Path, hosts: Vec<PublicKey>) -> Result<(usize, usize, usize), Failure> {
+    let mut identity = read(path)?;
+    let added = hosts.iter().filter(|key| !identity.hosts.contains(key)).count();
+    let removed = identity.hosts.iter().filter(|key| !hosts.contains(key)).count();
+    identity.hosts = hosts;
+    write(path, &identity)?;
+    Ok((identity.hosts.len(), added, removed))
 }

@@ -3,6 +3,7 @@
 mod account;
 mod certificates;
 mod clients;
+mod host_key;
 mod listeners;
 mod metrics;
 mod network;
@@ -59,6 +60,8 @@ enum Subcommand {
     Enroll(clients::Enroll),
     /// List the machines that are clients of the token, or invited to be.
     Clients,
+    /// Print the line by which clients learn this host's key. With --renew, make a new key first.
+    HostKey(host_key::HostKey),
     /// Take a client away, at all hosts. Its connections end.
     Revoke {
         /// The client's name.
@@ -74,6 +77,7 @@ impl Run for Serve {
             Some(Subcommand::Enroll(enroll)) => return enroll.run(context),
             Some(Subcommand::Clients) => return clients::list(context),
             Some(Subcommand::Revoke { name }) => return clients::revoke(context, name),
+            Some(Subcommand::HostKey(key)) => return key.run(context),
             None => {}
         }
         if let Some(unit) = self.print_unit {

@@ -5,6 +5,7 @@ mod clients;
 mod deletion;
 pub mod enrolment;
 mod failures;
+mod host_key;
 pub mod kept;
 mod login_audit;
 mod logouts;
