@@ -18,5 +18,5 @@ mod share;
 pub use activation::listeners;
 pub use callers::{Account, Enrolled};
 pub use numbers::{Group, Numbers};
-pub use server::{Server, accept};
+pub use server::Server;
 pub use share::{MemoryCharge, usable_memory, usable_threads};

@@ -19,16 +19,12 @@ use rustix::net::{RecvFlags, recv};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, Shutdown};
-use std::os::unix::net::{UnixListener, UnixStream};
+use std::os::unix::net::UnixStream;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use strongroom_client::alive::STATUS;
 use strongroom_client::protocol::{LOG_OUT, agreed};
 use strongroom_client::stream::{Socket, Stream};
-
-/// A mechanism that needs more stack gets one of its own.
-const STACK: usize = 256 << 10;
 
 /// Answers programs until its process ends.
 pub struct Server {
@@ -36,8 +32,6 @@ pub struct Server {
     applications: Applications,
     config: ServiceConfig,
     clients: Clients,
-    /// How many clients are being turned away.
-    refused: AtomicUsize,
 }
 
 /// What a client's C_Initialize and C_Finalize do.
@@ -70,8 +64,8 @@ impl Server {
         // Calls come with copies of their clients' memory.
         intercept_calls();
         share::limit_memory(config.service.memory_mib.unwrap_or_else(share::half_of_memory));
-        let (most, refused) = (clients.login_time(), AtomicUsize::new(0));
-        let server = Server { host, applications, config: config.service, clients, refused };
+        let most = clients.login_time();
+        let server = Server { host, applications, config: config.service, clients };
         let server: &'static Server = Box::leak(Box::new(server));
         if server.config.listen.is_some() {
             std::thread::spawn(move || server.follow_clients());
@@ -91,11 +85,6 @@ impl Server {
         self.clients.numbers()
     }
 
-    /// Answers programs at a socket for ever. Fails if the socket does.
-    pub fn run(&'static self, listener: &UnixListener) -> io::Result<()> {
-        accept(|| listener.accept(), move |(stream, _)| self.converse(stream))
-    }
-
     /// Answers a program at a socket, until it hangs up.
     pub fn converse(&'static self, stream: UnixStream) -> io::Result<()> {
         let (process, uid) = peer::process(&stream)?;
@@ -107,7 +96,8 @@ impl Server {
         let may_ask = Account::Unix(uid).is_of_the_house();
         let admitted = if may_ask { None } else { admit() };
         if !may_ask && admitted.is_none() {
-            self.turn_away(&mut stream);
+            // Closing with unread data would reset the connection, and end a program that uses p11-kit's client (SIGPIPE).
+            let _ = stream.limit(Some(SILENCE)).and_then(|()| stream.read(&mut [0]));
             return Ok(());
         }
         stream.limit(Some(SILENCE))?;
@@ -167,15 +157,6 @@ impl Server {
             }
             _ => self.answer_p11_kit(admitted, stream.socket(), most),
         })
-    }
-
-    /// Waits a moment for the client's first words, because writing to a closed connection would end a program that uses
-    /// p11-kit's client (SIGPIPE). If many are turned away at once, nobody waits.
-    fn turn_away(&self, stream: &mut Stream) {
-        if self.refused.fetch_add(1, Ordering::Relaxed) < MOST_REFUSED {
-            let _ = stream.limit(Some(FIRST_WORDS)).and_then(|()| stream.read(&mut [0]));
-        }
-        self.refused.fetch_sub(1, Ordering::Relaxed);
     }
 
     fn answer_p11_kit(&self, admitted: &Admitted<'_>, socket: &Socket, most: usize) -> io::Result<()> {
@@ -253,33 +234,6 @@ impl Server {
     }
 }
 
-/// Takes connections for ever, and gives each to `answer` on a thread of its own. Fails if the listening socket does.
-pub fn accept<T: Send + 'static>(
-    next: impl Fn() -> io::Result<T>,
-    answer: impl Fn(T) -> io::Result<()> + Copy + Send + 'static,
-) -> io::Result<()> {
-    loop {
-        let connection = match next() {
-            Ok(connection) => connection,
-            // The client is gone already, or there are no descriptors left for a moment.
-            Err(error) if is_passing(&error) => {
-                log::warn!("a connection could not be accepted: {error}");
-                std::thread::sleep(PAUSE);
-                continue;
-            }
-            Err(error) => return Err(error),
-        };
-        let thread = std::thread::Builder::new().name("client".into()).stack_size(STACK);
-        let answered = move || match answer(connection) {
-            Err(error) if !is_hang_up(&error) => log::warn!("a connection ended: {error}"),
-            _ => {}
-        };
-        if let Err(error) = thread.spawn(answered) {
-            log::warn!("a connection was closed, because there is no thread for it: {error}");
-        }
-    }
-}
-
 /// What a request has besides its data, in bytes.
 const MORE: usize = 1 << 20;
 
@@ -292,42 +246,10 @@ const A_MOMENT: Duration = Duration::from_secs(10);
 /// How often it looks for clients that were revoked.
 const FOLLOW: Duration = Duration::from_millis(200);
 
-/// How long to wait for a descriptor.
-const PAUSE: Duration = Duration::from_millis(100);
-
-/// How long a client that is turned away has for its first words, and how many such clients there may be at once.
-const FIRST_WORDS: Duration = Duration::from_secs(1);
-const MOST_REFUSED: usize = 100;
-
 /// Whether the client closed the connection, or this service did.
 fn has_hung_up(socket: &Socket) -> bool {
     let mut asked = [PollFd::new(socket, PollFlags::RDHUP)];
     let now = Timespec { tv_sec: 0, tv_nsec: 0 };
     poll(&mut asked, Some(&now))
         .is_ok_and(|_| asked[0].revents().intersects(PollFlags::HUP | PollFlags::RDHUP))
-}
-
-/// Whether the client just closed its connection without reading the last response, as C_Finalize does.
-fn is_hang_up(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset)
-}
-
-fn is_passing(error: &io::Error) -> bool {
-    use rustix::io::Errno;
-    let passing = [Errno::CONNABORTED, Errno::INTR, Errno::MFILE, Errno::NFILE, Errno::NOBUFS, Errno::NOMEM];
-    // Linux reports what went wrong on a new connection's way here.
-    let of_network = [
-        Errno::NETDOWN,
-        Errno::NETUNREACH,
-        Errno::HOSTDOWN,
-        Errno::HOSTUNREACH,
-        Errno::PROTO,
-        Errno::PERM,
-        Errno::NOPROTOOPT,
-        Errno::NONET,
-        Errno::OPNOTSUPP,
-    ];
-    error
-        .raw_os_error()
-        .is_some_and(|code| passing.iter().chain(&of_network).any(|one| one.raw_os_error() == code))
 }
