@@ -235,7 +235,7 @@ impl Token {
     }
 
     /// As `reset_password`, and with `end_logins` the user is logged out everywhere. Answers whether they are: an officer
-    /// always is, and with policy `destroys` everybody.
+    /// always is, a user whom an officer had locked, and with policy `destroys` everybody.
     pub fn give_password(
         &self,
         access: Access<'_>,
@@ -248,7 +248,7 @@ impl Token {
         let before = store.user_named(name)?.ok_or_else(|| nobody(name))?;
         let present = Present { end_logins };
         let id = self.set_user(&store, officer, name, before.role, Some(present), password)?;
-        Ok(store.user(id)?.is_none_or(|user| user.public != before.public))
+        Ok(before.is_barred() || store.user(id)?.is_none_or(|user| user.public != before.public))
     }
 
     /// Makes a user, or gives a present one a new password.
