@@ -153,7 +153,7 @@ fn far<S: AsRef<OsStr>>(vault: &Vault, words: &[S]) -> Command {
 fn told(ran: &Output) -> String {
     let random = [
         r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}",
-        r"\b[0-9a-f]{40}\b|(%[0-9A-F]{2}){20}",
+        r"\b[0-9a-f]{40}(2e76(3[0-9])+)?\b|(%[0-9A-F]{2}){20}",
         r"[A-Za-z0-9+/]{60,}=*",
         r"(?m)^[A-Za-z0-9+/]{20,60}=*$",
         r"[A-Za-z0-9+/=]+(\\n|\n)-----END",
