@@ -4,7 +4,6 @@
 use super::compare::Comparing;
 use super::header::{BackupFile, Header};
 use super::recipients::Secrets;
-use super::revocations::logout_counter;
 use super::rows;
 use crate::audit::chain::{Chain, Findings};
 use crate::audit::{Tip, hex};
@@ -168,7 +167,7 @@ impl Reading {
         match row.record.header.kind {
             Kind::Object if restrictions::is_record(row.record.header.id) => {}
             Kind::Object if client::is_record(&row.record.header) => {
-                self.logouts.extend(logout_counter(row));
+                self.logouts.extend(client::logout_counter(&row.record.header));
             }
             Kind::Object => self.counts.object(&self.check, row),
             Kind::User => {

@@ -12,7 +12,7 @@ use super::notices::{self, Notices};
 use super::public_objects;
 use super::recipients::Secrets;
 use super::returned::Returned;
-use super::revocations::{Distrusted, keep_locked, locked_users, logout_counter, raise_logout_counters};
+use super::revocations::{Distrusted, keep_locked, locked_users, raise_logout_counters};
 use crate::audit::{Event, Note, hex};
 use crate::error::{Error, Result};
 use crate::store::{Change, Id, Kind, ReadRecords, RecordRow, Row, Store};
@@ -277,7 +277,7 @@ impl<'a> Before<'a> {
         if cluster == Cluster::New {
             clone::leave(change)?;
         }
-        let counters = self.clients.iter().filter_map(logout_counter);
+        let counters = self.clients.iter().filter_map(|row| client::logout_counter(&row.record.header));
         raise_logout_counters(change, &counters.collect::<Vec<_>>())
     }
 }

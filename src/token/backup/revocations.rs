@@ -4,7 +4,7 @@ use super::active_versions::scopes;
 use super::contents::Reading;
 use crate::error::{Error, Result};
 use crate::object::Object;
-use crate::store::{BodyKey, Change, Id, Kind, ReadRecords, RecordRow, Row, Store};
+use crate::store::{BodyKey, Change, Id, Kind, ReadRecords, Row, Store};
 use crate::token::Role;
 use crate::token::cluster::history::distrusted;
 use crate::token::objects::trusted;
@@ -96,13 +96,6 @@ pub(super) fn keep_locked(change: &mut Change<'_>, locked: &[User]) -> Result<()
         }
         _ => Ok(()),
     }
-}
-
-/// The user and the count, if this is a logout counter. Unlike a client's record, a counter has no search terms.
-pub(super) fn logout_counter(row: &RecordRow) -> Option<(Id, u64)> {
-    let header = row.record.header;
-    (client::is_record(&header) && row.terms.is_empty())
-        .then(|| (client::mirrored(header.id), header.version))
 }
 
 /// Raises users' logout counters to at least these values.
