@@ -348,6 +348,7 @@ fn versions(change: &Change<'_>, scopes: &[Id], series: Id) -> Result<BTreeMap<I
 /// The headers of a key's versions, some of them twice.
 fn headers(change: &Change<'_>, scopes: &[Id], series: Id) -> Result<Vec<Header>> {
     let mut headers = change.find(Kind::Object, scopes, &[series_term(series)])?;
-    headers.extend(change.load(Kind::Object, series)?.map(|first| first.header));
+    // A damaged record must not stand in the way of its restore.
+    headers.extend(change.load(Kind::Object, series).ok().flatten().map(|first| first.header));
     Ok(headers)
 }

@@ -219,3 +219,18 @@ fn logout_counters_never_fall() {
         assert_eq!(count(token), after_deletion, "{what:?}");
     }
 }
+
+#[test]
+fn a_damaged_first_version_does_not_prevent_a_restore() {
+    let site = Site::new();
+    let token = site.house.process();
+    let alice = person(&token, "alice");
+    let first = insert(&token, access(&alice), key("orders", true)).unwrap();
+    let id = id_of_object(&token, &alice, "orders");
+    token.rotate(access(&alice), first).unwrap();
+    let file = site.back_up(&token);
+    let database = rusqlite::Connection::open(token.path()).unwrap();
+    database.execute("UPDATE records SET body = zeroblob(length(body)) WHERE id = ?", [id.0]).unwrap();
+    site.restore(&token, &file, What::Whole, true).unwrap();
+    assert!(opens(&token, &person(&token, "alice"), "orders.v1"));
+}
