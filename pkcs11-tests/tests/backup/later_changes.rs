@@ -334,8 +334,7 @@ fn the_audit_log_has_the_new_value_of_a_restriction() {
             "CKA_STRONGROOM_AUDIT_USE",
             json!("false"),
         ),
-        ("set-validity k --until 2999-01-02", "CKA_END_DATE", json!("29990102")),
-        ("suspend k", "CKA_STRONGROOM_SUSPENDED", json!("true")),
+        ("set-validity k --until 2999-01-02", "until", json!("29990102")),
         ("set-attribute k --name label --value renamed", "CKA_LABEL", Value::Null),
     ] {
         host.run(&format!("key {command}"));

@@ -50,7 +50,7 @@ fn notes_of(object: &Object, changes: &Template) -> Vec<Note> {
         notes.push(with_values(Note::of(Event::Modify).detail("attributes", names(&rest)), &rest));
     }
     if !dates.is_empty() {
-        notes.push(with_values(rotation::validity(object), &dates));
+        notes.push(rotation::validity(object));
     }
     notes
 }
@@ -229,8 +229,7 @@ impl Token {
         if let Some(value) = &wish.suspended {
             rules::read(&object, CKA_STRONGROOM_SUSPENDED)?;
             policy::may(access, Operation::Suspend, key, found)?;
-            let change = vec![(CKA_STRONGROOM_SUSPENDED, value.clone())];
-            notes.extend(rotation::suspend(&mut object, value)?.map(|note| with_values(note, &change)));
+            notes.extend(rotation::suspend(&mut object, value)?);
         }
         Ok((object, notes))
     }
