@@ -234,7 +234,7 @@ fn a_retired_version_stays_retired_when_an_older_one_becomes_active() {
 #[test]
 fn a_key_of_aws_kms_that_was_rotated_routinely_is_not_suspended() {
     let host = Host::new();
-    host.run("kms create-store pay --region eu-central-1");
+    host.run("kms create-store pay --region eu-central-1 --out @pay.json");
     host.run("kms add-key pay k");
     let key = host.json("key list")["keys"]
         .as_array()
