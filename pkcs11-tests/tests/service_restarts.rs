@@ -311,6 +311,46 @@ fn nothing_is_done_twice() {
     assert_eq!(module.login(session, CKU_USER, b"another one"), Ok(()));
 }
 
+/// The second C_GenerateKey is sent with the first one's idempotency key, as no real library would.
+#[test]
+fn a_repeated_request_does_not_give_a_destroyed_keys_id_to_another() {
+    let program = Program::new(|service, folder| {
+        let (place, socket) = (folder.join("between"), service.client.with_file_name("socket"));
+        let listener = UnixListener::bind(&place).expect("a socket");
+        std::thread::spawn(move || {
+            let (mut program, mut first) = (&listener.accept().expect("a connection").0, None);
+            let mut service = &UnixStream::connect(socket).expect("the service");
+            // Health probes are closed, which is a sign of life.
+            std::thread::spawn(move || listener.incoming().for_each(drop));
+            service.write_all(&greeting(program).expect("a greeting")).expect("a greeting");
+            program.write_all(&greeting(service).expect("a greeting")).expect("a greeting");
+            while let Ok(mut message) = receive(program) {
+                if Call::read(&message).name == "C_GenerateKey" {
+                    let number = message.last_chunk_mut::<16>().expect("an idempotency key");
+                    *number = *first.get_or_insert(*number);
+                }
+                send(service, &message).expect("a call");
+                let _ = send(program, &receive(service).expect("an answer"));
+            }
+        });
+        let client = folder.join("program.toml");
+        std::fs::write(&client, format!("[[slot]]\nservice = \"unix:{}\"\n", place.display()))
+            .expect("a file");
+        client
+    });
+    let (module, session) = (&program.module, program.session);
+    let generate = || {
+        let key = module.generate(session, CKM_AES_KEY_GEN, &[number(CKA_VALUE_LEN, 32), yes(CKA_TOKEN)]);
+        let key = key.expect("a key");
+        (key, module.attribute(session, key, CKA_UNIQUE_ID).expect("its id"))
+    };
+    let first = generate();
+    assert_eq!(generate(), first, "a retry creates nothing");
+    module.destroy(session, first.0).expect("its end");
+    let second = generate();
+    assert!(second.0 != first.0 && second.1 != first.1, "{second:?}");
+}
+
 #[test]
 fn a_forked_child_has_its_parents_sessions_and_login() {
     let mut program = Program::new(directly);

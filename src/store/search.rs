@@ -5,7 +5,7 @@
 use super::connection::sql;
 use super::record::{HEADER, header};
 use super::seal::Keys;
-use super::{Header, Id, Kind, Record, Term, change};
+use super::{Change, Header, Id, Kind, Record, Term, change};
 use crate::error::{Error, Result};
 use rusqlite::{Connection, OptionalExtension, Row, params};
 use std::collections::HashSet;
@@ -14,6 +14,20 @@ use std::collections::HashSet;
 /// modified. It is not authenticated, and another host of a cluster has other values.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RowId(i64);
+
+impl Change<'_> {
+    /// The id of a record that begins with these bytes. It is not authenticated until the record is loaded.
+    pub fn id_with_prefix(&self, kind: Kind, prefix: &[u8]) -> Result<Option<Id>> {
+        let filled =
+            |filler: u8| -> [u8; 16] { std::array::from_fn(|at| prefix.get(at).copied().unwrap_or(filler)) };
+        let query = "SELECT id FROM records WHERE kind = ? AND id BETWEEN ? AND ? LIMIT 1";
+        let mut statement = self.connection.prepare_cached(query).map_err(sql)?;
+        statement
+            .query_row(params![kind as u8, filled(0), filled(0xff)], |row| row.get(0))
+            .optional()
+            .map_err(sql)
+    }
+}
 
 /// A record with its stored element of the state digest.
 pub(super) fn select(connection: &Connection, kind: Kind, id: Id) -> Result<Option<(Record, Vec<u8>)>> {

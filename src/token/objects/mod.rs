@@ -70,6 +70,7 @@ impl Token {
             self.write(&store, Durable::ForSession(access.session), |change| {
                 let (kind, epoch, author) = (Kind::Object, 1, change.token_id());
                 let login = access.login.ok_or(Error::UserNotLoggedIn)?;
+                numbered::settle_ids(change, &mut named)?;
                 let stored = named.iter().filter(|(_, object, _)| object.is_token());
                 let (records, ids) = (stored.clone().count(), stored.clone().map(|(id, ..)| *id));
                 let is_carried_out = Self::is_carried_out(change, ids)?;

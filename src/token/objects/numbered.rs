@@ -1,12 +1,17 @@
 //! Requests that have a number. A program whose service ended before it answered asks the next one with the same number.
 //! What a request makes is named after the number, so it is found again, and never made twice.
 
-use crate::crypto::Hash;
-use crate::store::Id;
+use crate::crypto::{Hash, random};
+use crate::error::Result;
+use crate::object::Object;
+use crate::store::{Change, Id, Kind};
 use crate::token::Handle;
 use crate::token::objects::handles::OF_REQUEST;
 use std::cell::Cell;
 use strongroom_client::protocol::{Number, Request};
+
+/// How many bytes of a record's id follow from the request on a single host. The others are random.
+const ID_PREFIX: usize = 10;
 
 thread_local! {
     /// The number of the request that this thread carries out, and how many objects that made.
@@ -53,6 +58,27 @@ pub fn next_id(user: Id) -> Option<Id> {
     // Records that are made one after the other lie side by side: see `Id::of_next`.
     id[..2].copy_from_slice(&number[..2]);
     Some(Id(id))
+}
+
+/// Settles the ids from [`next_id`] of a request's new objects, in the transaction that stores them.
+///
+/// A cluster remembers destroyed records, so a repeated number creates nothing there, and each host needs the exact id to
+/// wait for. A single host remembers nothing, and would give a destroyed key's CKA_UNIQUE_ID and handle to another key. So
+/// there the end of each id is random, and a retry finds its records by the beginning.
+pub fn settle_ids<T>(change: &Change<'_>, objects: &mut [(Id, Object, T)]) -> Result<()> {
+    if !is_under_way() || change.member_id().is_some() {
+        return Ok(());
+    }
+    let mut is_retry = None;
+    for (id, object, _) in objects.iter_mut().filter(|(_, object, _)| object.is_token()) {
+        let earlier = change.id_with_prefix(Kind::Object, &id.0[..ID_PREFIX])?;
+        match (*is_retry.get_or_insert(earlier.is_some()), earlier) {
+            (true, Some(earlier)) => *id = earlier,
+            _ => random::fill(&mut id.0[ID_PREFIX..])?,
+        }
+        object.set_unique_id(id.0);
+    }
+    Ok(())
 }
 
 /// The handle of the next session object that the request makes.
