@@ -1,6 +1,7 @@
 //! Numbers for a monitor: OpenMetrics over HTTP. A thread of their own serves them, so that a monitor gets them even while
 //! all others wait for etcd or for the disk.
 
+use super::newcomers::Newcomers;
 use crate::output::Failure;
 use http_body_util::Full;
 use hyper::body::Bytes;
@@ -16,11 +17,12 @@ use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 use std::time::Duration;
 use strongroom_client::text::escape_with;
-use tokio::sync::Semaphore;
 
 /// The longest time for one connection, and the most connections at once.
 const PATIENCE: Duration = Duration::from_secs(10);
-const AT_ONCE: usize = 8;
+const AT_ONCE: usize = 64;
+/// The longest head of a request, in bytes.
+const MAX_HEAD: usize = 16 << 10;
 const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 #[derive(clap::Args)]
@@ -67,26 +69,28 @@ impl Options {
 
 async fn listen(listener: TcpListener, source: Arc<dyn Source>) {
     let Ok(listener) = tokio::net::TcpListener::from_std(listener) else { return };
-    let room = Arc::new(Semaphore::new(AT_ONCE));
+    // Nobody authenticates here, so each connection keeps its place to its end.
+    let room = Newcomers::new(AT_ONCE, 2 * MAX_HEAD);
     loop {
-        let Ok(place) = Arc::clone(&room).acquire_owned().await else { return };
-        let Ok((stream, _)) = listener.accept().await else {
+        let Ok((stream, from)) = listener.accept().await else {
             // Usually no file descriptor is free; one may be soon.
             tokio::time::sleep(Duration::from_secs(1)).await;
             continue;
         };
-        let source = Arc::clone(&source);
+        let (source, place) = (Arc::clone(&source), room.admit(from.ip().into()).await);
         tokio::spawn(async move {
             let service = service_fn(|request| {
                 let answer = answered(&*source, &request);
                 async { Ok::<_, Infallible>(answer) }
             });
             let mut http = hyper::server::conn::http1::Builder::new();
-            http.timer(TokioTimer::new()).header_read_timeout(PATIENCE).keep_alive(false);
+            http.timer(TokioTimer::new())
+                .header_read_timeout(PATIENCE)
+                .keep_alive(false)
+                .max_buf_size(MAX_HEAD);
             let served = http.serve_connection(TokioIo::new(stream), service);
             // A client that left or was too slow can ask again.
-            let _ = tokio::time::timeout(PATIENCE, served).await;
-            drop(place);
+            place.within(PATIENCE, served).await;
         });
     }
 }
