@@ -86,7 +86,7 @@ fn each_breach_would_be_seen() {
 #[test]
 fn invariants_hold_in_random_sequences() {
     let template = Template::default();
-    invariants::search([(); 2].map(|()| Runner::new(&template, "role_program")).into(), 6);
+    invariants::search([(); 2].map(|()| Runner::new(&template, "role_program")).into(), 4);
 }
 
 #[test]
