@@ -276,6 +276,33 @@ fn the_newest_retired_version_can_be_rotated_when_the_active_one_is_deleted() {
 }
 
 #[test]
+fn a_version_that_was_retired_while_pending_passes_on_the_names_of_the_key() {
+    let host = Host::new();
+    host.run("key create k --id 0102");
+    host.run("key rotate k");
+    host.run("key rotate k --retire-now");
+    host.run("key delete k --only --with-public --yes");
+    let rotated = host.json("key rotate k.next.v2");
+    assert_eq!((&rotated["key"], &rotated["key_id"]), (&json!("k"), &json!("0102")));
+    assert_eq!(host.current_objects().len(), 2);
+}
+
+#[test]
+fn the_certificate_of_a_version_that_is_pending_again_gives_up_the_names_of_the_key() {
+    let host = Host::new();
+    host.run("key create k");
+    host.certify("k");
+    host.run("key rotate k");
+    let pending = host.current_objects();
+    host.back_up("pending");
+    host.certify("k.next");
+    host.run("key rotate k");
+    host.certify("k.next");
+    host.run(&host.prepare(Restore::User, "pending", ""));
+    assert_eq!(host.current_objects(), pending);
+}
+
+#[test]
 fn locks_and_withdrawn_trust_outlive_a_restore() {
     let host = Host::new();
     host.run("key create k --type RSA-2048");

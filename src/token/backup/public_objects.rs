@@ -87,14 +87,14 @@ impl Version {
         renamed
     }
 
-    /// One of this version's objects as it must be now. `has_active_id`: it has the CKA_ID of another, active version.
-    fn reinstated(&self, (id, object): (Id, &Object), has_active_id: bool) -> Object {
+    /// One of this version's objects as it must be now. `clashes`: it has a name of another, active version.
+    fn reinstated(&self, (id, object): (Id, &Object), clashes: bool) -> Object {
         let mut next = self.without_suffix(object);
         if version::is_retired(object) {
             next.set(CKA_STRONGROOM_RETIRED, Value::Bool(false));
         }
         let then = self.in_backup.get(&id);
-        if let Some(named) = then.or(self.reference().filter(|_| has_active_id)) {
+        if let Some(named) = then.or(self.reference().filter(|_| clashes)) {
             copy(named, &mut next, &version::NAMES);
         }
         if let Some(then) = then.filter(|_| version::is_retired(object)) {
@@ -156,7 +156,12 @@ impl Pair {
             let mut next = None;
             for (position, one) in [&self.active].into_iter().chain(&self.pending).enumerate() {
                 if next.is_none() && one.owns(change, (header.id, object), position == 0)? {
-                    next = Some(one.reinstated((header.id, object), has_active_id && position > 0));
+                    // A version that is pending again had the key's names while it was active.
+                    let renamed = one.without_suffix(object);
+                    let clashes = position > 0
+                        && (self.active.shares(change, &renamed, CKA_ID)?
+                            || self.active.shares(change, &renamed, CKA_LABEL)?);
+                    next = Some(one.reinstated((header.id, object), clashes));
                 }
             }
             let info = object.bytes(CKA_PUBLIC_KEY_INFO);

@@ -34,6 +34,24 @@ fn pattern(retired: &Object) -> Object {
     key
 }
 
+/// The key's label, if this is the label of a pending version: `KEY.next` or `KEY.next-N`.
+fn label_before_pending(label: &[u8]) -> Option<&[u8]> {
+    let digits = label.iter().rev().take_while(|byte| byte.is_ascii_digit()).count();
+    let suffix: &[u8] = if digits == 0 { b".next" } else { b".next-" };
+    label[..label.len() - digits].strip_suffix(suffix).filter(|label| !label.is_empty())
+}
+
+/// Gives the pattern of a version that was retired while pending the key's names. The CKA_ID comes from the newest version in
+/// `family` that was active.
+fn take_key_names(key: &mut Object, family: &[Opened]) {
+    let Some(label) = label_before_pending(key.bytes(CKA_LABEL)).map(<[u8]>::to_vec) else { return };
+    key.set(CKA_LABEL, Value::Bytes(label));
+    let mut earlier = family.iter().rev().map(|one| pattern(one.key.object()));
+    if let Some(active) = earlier.find(|one| label_before_pending(one.bytes(CKA_LABEL)).is_none()) {
+        version::take_id(key, &active);
+    }
+}
+
 /// Gives the patterns the uses that retirement removed. Those are not stored, so they are inferred from the remaining ones.
 fn infer_uses(key: &mut Object, public: Option<&mut Object>) {
     let grant = |object: &mut Object, usage, is_implied: bool| {
@@ -76,6 +94,8 @@ impl Token {
         self.check_no_active_version(access, &newest, &said)?;
         let number = 1 + said.highest_number().max(version::number(newest.key.object()));
         let mut key = pattern(newest.key.object());
+        let family = self.family(access, newest.key.object())?;
+        take_key_names(&mut key, &family);
         said.apply_last_day(&mut key, from.0);
         let (mut steps, orphans) = if key.class() == CKO_SECRET_KEY {
             infer_uses(&mut key, None);
@@ -83,6 +103,7 @@ impl Token {
         } else {
             let halves = self.all_public_halves(access, &newest.key)?;
             let mut public = halves.first().map(|half| pattern(half.key.object()));
+            public.iter_mut().for_each(|public| take_key_names(public, &family));
             infer_uses(&mut key, public.as_mut());
             let orphans = self.orphans(access, &key, public.as_ref())?;
             let (mut public, mut private) = next_pair(self.allowed(), (public.as_ref(), &key), login)?;
