@@ -135,6 +135,19 @@ fn an_idle_program_is_logged_out_for_good() {
 }
 
 #[test]
+fn a_program_can_log_in_again_with_its_first_call_after_a_lock() {
+    let site = Site::new();
+    let configs = [site.config.clone(), site.socket_client(), site.enroll("web1", &["--users", "user"])];
+    let signers = configs.each_ref().map(|config| Signer::new(config));
+    site.run(&["user", "lock", "user"]);
+    site.run(&["user", "unlock", "user"]);
+    for signer in signers {
+        soon("the earlier login has ended", || signer.module.login(signer.session, CKU_USER, PIN).is_ok());
+        assert_eq!(signer.sign(), CKR_OK);
+    }
+}
+
+#[test]
 fn a_stale_or_empty_pin_locks_nobody_and_leaves_few_entries() {
     let site = Site::new();
     for config in [site.config.clone(), site.socket_client(), site.enroll("web1", &["--users", "user"])] {

@@ -224,7 +224,7 @@ impl Library {
 
     /// Who is logged in on a slot in this process.
     pub fn logged_in(&self, slot: u64) -> Result<Option<Arc<Login>>> {
-        Ok(self.slot(slot)?.login.read().clone().filter(|login| !login.ended()))
+        Ok(self.slot(slot)?.valid_login())
     }
 
     /// Slot numbers, sorted. Every slot has a token present.

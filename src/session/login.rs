@@ -52,7 +52,9 @@ impl Library {
     /// afterwards.
     fn log_in(&self, session: Session, role: Role, prove: impl FnOnce() -> Result<Arc<Login>>) -> Result<()> {
         let slot = session.slot;
-        self.log_out_where(session, Login::ended);
+        if slot.valid_login().is_none() {
+            self.log_out_where(session, Login::ended);
+        }
         let taken = |present: &Login| match present.role == role {
             true => Error::UserAlreadyLoggedIn,
             false => Error::UserAnotherAlreadyLoggedIn,

@@ -37,6 +37,14 @@ impl Slot {
         }
     }
 
+    /// The login, unless it has ended. Checks the file for that, because the program may have been idle during a lock.
+    pub fn valid_login(&self) -> Option<Arc<Login>> {
+        let login = self.login.read().clone()?;
+        // A file that cannot be read now is reported by the next call that needs it.
+        let _ = self.token.ready();
+        Some(login).filter(|login| !login.ended())
+    }
+
     /// Ends the login and wipes what it opened.
     pub fn log_out(&self) {
         self.log_out_if(|_, _| true);
