@@ -40,4 +40,10 @@ pub const SCENARIOS: &[Scenario] = &[
     ("a backup from before --retire-now", Pair, &[RetireNow, Restore(Token, First)]),
     ("KMS and a rotation that is given up", SharedWithKms, &[BeginRotation, GiveUpRotation]),
     ("a clone after a rotation", Pair, &[BeginRotation, ImportCertificate, Replicate]),
+    (
+        "a user from before two certificates",
+        Pair,
+        &[BeginRotation, BackUp, ImportCertificate, BeginRotation, ImportCertificate, Restore(User, Latest)],
+    ),
+    ("the newest survivor was never active", Pair, &[BeginRotation, RetireNow, DeleteActive, RotateSurvivor]),
 ];
