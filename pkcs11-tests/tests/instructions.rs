@@ -37,7 +37,7 @@ const CEILINGS: &[(&str, u64)] = &[
     // The second login of a user in the process.
     ("C_Login", 560_000),
     // On the token.
-    ("C_GenerateKey", 1_250_000),
+    ("C_GenerateKey", 1_200_000),
 ];
 
 /// The calls that are counted: P-256, AES-GCM of 64 bytes, a search by label, sessions, and session objects that are

@@ -41,11 +41,23 @@ fn encode(attributes: &[(AttributeType, &Value)]) -> Vec<u8> {
     let mut out = Vec::with_capacity(size + 4 + nested_size(attributes));
     out.extend_from_slice(&(attributes.len() as u32).to_le_bytes());
     for (kind, value) in attributes {
-        let (tag, body) = parts(value);
-        out.extend_from_slice(&kind.to_le_bytes());
-        out.push(tag);
-        out.extend_from_slice(&(body.len() as u32).to_le_bytes());
-        out.extend_from_slice(&body);
+        let mut append = |tag: u8, body: &[u8]| {
+            out.extend_from_slice(&kind.to_le_bytes());
+            out.push(tag);
+            out.extend_from_slice(&(body.len() as u32).to_le_bytes());
+            out.extend_from_slice(body);
+        };
+        match value {
+            Value::Bool(flag) => append(1, &[u8::from(*flag)]),
+            Value::Ulong(number) => append(2, &number.to_le_bytes()),
+            Value::Bytes(bytes) => append(3, bytes),
+            Value::Secret(bytes) => append(4, bytes),
+            Value::Date(date) => append(5, date.as_ref().map_or(&[][..], |date| &date[..])),
+            Value::Mechanisms(numbers) => {
+                append(6, &Vec::from_iter(numbers.iter().flat_map(|n| n.to_le_bytes())))
+            }
+            Value::Template(template) => append(7, &Secret::from(encode(&borrowed(template)))),
+        }
     }
     out
 }
@@ -57,20 +69,6 @@ fn nested_size(attributes: &[(AttributeType, &Value)]) -> usize {
         _ => 0,
     };
     attributes.iter().map(|(_, value)| nested(value)).sum()
-}
-
-fn parts(value: &Value) -> (u8, Secret) {
-    match value {
-        Value::Bool(flag) => (1, Secret::from(&[u8::from(*flag)][..])),
-        Value::Ulong(number) => (2, Secret::from(&number.to_le_bytes()[..])),
-        Value::Bytes(bytes) => (3, Secret::from(&bytes[..])),
-        Value::Secret(bytes) => (4, bytes.clone()),
-        Value::Date(date) => (5, Secret::from(date.as_ref().map_or(&[][..], |d| &d[..]))),
-        Value::Mechanisms(numbers) => {
-            (6, Secret::from(numbers.iter().flat_map(|n| n.to_le_bytes()).collect::<Vec<u8>>()))
-        }
-        Value::Template(template) => (7, Secret::from(encode(&borrowed(template)))),
-    }
 }
 
 fn decode(bytes: &[u8], depth: usize) -> Option<Template> {
