@@ -23,7 +23,7 @@ use crate::token::records::client;
 use crate::token::records::login::still_good;
 use crate::token::records::user::{ReadUsers, User, request_term};
 use crate::token::transaction::Durable;
-use crate::token::{Access, Token};
+use crate::token::{Access, TRIES, Token};
 use serde::Serialize;
 use std::path::Path;
 
@@ -131,7 +131,12 @@ impl Token {
         chosen(cluster, member, member)?;
         match what {
             What::Whole if cluster == Cluster::Merge => self.merge_backup(access, from, unknown, watch),
-            What::Whole => self.restore_over(access, from, terms, watch),
+            // A running service may write audit entries while the backup is compared with the token.
+            What::Whole => (0..TRIES)
+                .find_map(|_| self.restore_over(access, from, terms, watch).transpose())
+                .unwrap_or_else(|| {
+                    Err(Error::FunctionFailed.because("the token was changed meanwhile: try again"))
+                }),
             _ if cluster == Cluster::New => Err(Error::ArgumentsBad
                 .because("a new cluster is made of a whole backup, or on a host without a token")),
             What::User(name) => self.restore_user(access, from, name, force, watch),
@@ -157,14 +162,14 @@ impl Token {
         self.restore_new((path, secrets), What::Whole, terms, Some(name), watch)
     }
 
-    /// Restores everything over the present token.
+    /// Restores everything over the present token. `None` if the token changed meanwhile, and nothing was restored.
     fn restore_over(
         &self,
         access: Access<'_>,
         (path, secrets): (&Path, &Secrets),
         Terms { force, cluster, .. }: Terms,
         watch: &mut dyn FnMut(u64, u64),
-    ) -> Result<Restored> {
+    ) -> Result<Option<Restored>> {
         let officer = Self::officer(access, Operation::Backup)?;
         let store = self.store()?;
         // So this process adds nothing to the log after it was compared.
@@ -191,7 +196,7 @@ impl Token {
             let member = change.member_id().is_some();
             chosen(cluster, member, member)?;
             if change.tip() != tip {
-                return Err(Error::FunctionFailed.because("the token was changed meanwhile: try again"));
+                return Ok(None);
             }
             let before = Before::read(change, &log)?;
             // This comes before the records are removed: a member's records would be destroyed in the whole cluster.
@@ -205,7 +210,7 @@ impl Token {
             before.reapply(change, cluster, &mut restored)?;
             raise_logout_counters(change, &contents.logouts)?;
             change.enter(note)?;
-            Ok(restored)
+            Ok(Some(restored))
         })?;
         self.forget_passwords();
         // The restore is done, whatever this returns: the next look at the file sees it, too.
