@@ -43,13 +43,13 @@ fn a_certificate_that_ends_is_named() {
 #[test]
 fn a_last_try_is_named() {
     let vault = Vault::new();
-    let guess = || {
+    let guess = |number: u32| {
         let mut command = vault.command(&["key", "list", "--user", "alice"]);
-        command.env("STRONGROOM_PASSWORD", "wrong").output().expect("strongroom");
+        command.env("STRONGROOM_PASSWORD", format!("wrong-{number}")).output().expect("strongroom");
     };
-    (0..3).for_each(|_| guess());
+    (0..3).for_each(guess);
     assert_eq!(check(&vault, "+0d", "slot 0: passwords"), None);
-    guess();
+    guess(3);
     let (state, found) = check(&vault, "+0d", "slot 0: passwords").expect("a finding");
     assert!(state == "look" && found.contains("alice"), "{found}");
     vault.said(&["key", "list", "--user", "alice"]);

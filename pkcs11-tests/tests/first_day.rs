@@ -155,9 +155,9 @@ fn messages_say_what_happened() {
     let name = listed["backups"][0]["file"].as_str().expect("name").to_owned();
     vault.said(&["backup", "verify", &name, "--passphrase-file", "words"]);
     vault.said(&["audit", "list", "--since", "2026-12-21"]);
-    for _ in 0..5 {
+    for guess in ["a", "b", "c", "d", "e"] {
         let wrong =
-            vault.command(&["key", "list", "--user", "alice"]).env("STRONGROOM_PASSWORD", "no").output();
+            vault.command(&["key", "list", "--user", "alice"]).env("STRONGROOM_PASSWORD", guess).output();
         assert_eq!(wrong.expect("strongroom").status.code(), Some(1));
     }
     assert_eq!(vault.said(&["user", "unlock", "alice"]), "alice is unlocked.");

@@ -59,7 +59,7 @@ fn mechanisms(module: &Module) -> BTreeMap<CK_MECHANISM_TYPE, CK_FLAGS> {
     kinds[..count as usize].iter().map(flags).collect()
 }
 
-/// Threat model, "A service": the service's account or memory
+/// Threat model, "A service": the service's memory
 #[test]
 fn a_service_reaches_nothing_but_results() {
     let (folder, config) = cheap_config();

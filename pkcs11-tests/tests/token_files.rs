@@ -214,6 +214,7 @@ fn removed_log_files_cost_nothing() {
 }
 
 /// The service hides its memory from its own account, and with it the descriptors by which others reach a removed file.
+/// Threat model, "A service": the service's account
 #[test]
 fn a_service_is_not_dumpable_and_gives_up_removed_log_files() {
     let mut place = Place::new();
