@@ -145,6 +145,8 @@ pub(super) struct ActiveVersions<'a> {
     log: &'a RotationLog,
     before: BTreeMap<Id, KeyState>,
     in_backup: BTreeMap<Id, Restrictions>,
+    /// For a key that may be restored in part, all its versions in the backup.
+    backup_versions: BTreeMap<Id, BTreeMap<Id, bool>>,
 }
 
 impl<'a> ActiveVersions<'a> {
@@ -168,7 +170,7 @@ impl<'a> ActiveVersions<'a> {
             key.active = key.restrictions.active().or(Some(ActiveVersion { number, id: id.0 }));
             before.insert(series, key);
         }
-        Ok(ActiveVersions { log, before, in_backup: BTreeMap::new() })
+        Ok(ActiveVersions { log, before, in_backup: BTreeMap::new(), backup_versions: BTreeMap::new() })
     }
 
     /// Takes the backup's restrictions records.
@@ -177,13 +179,18 @@ impl<'a> ActiveVersions<'a> {
         Ok(())
     }
 
-    /// The further versions that a restore of `restored` must replace, because they change places with those. `rows`: all
-    /// versions of the key in the backup.
-    pub fn also_needed(&self, series: Id, rows: &[RecordRow], restored: &BTreeSet<Id>) -> Vec<Id> {
-        let Some(before) = self.before.get(&series) else { return Vec::new() };
+    /// Takes all versions that the backup has of a key, including those that will not be restored.
+    pub fn set_backup_versions(&mut self, series: Id, rows: &[RecordRow]) {
         let headers = rows.iter().map(|row| &row.record.header);
+        self.backup_versions.insert(series, headers.map(|one| (one.id, sharing::is_retired(one))).collect());
+    }
+
+    /// The further versions that a restore of `restored` must replace, because they change places with those. Call
+    /// [`Self::set_backup_versions`] first.
+    pub fn also_needed(&self, series: Id, restored: &BTreeSet<Id>) -> Vec<Id> {
+        let Some(before) = self.before.get(&series) else { return Vec::new() };
         let key =
-            self.compare(series, before, headers.map(|one| (one.id, sharing::is_retired(one))).collect());
+            self.compare(series, before, self.backup_versions.get(&series).cloned().unwrap_or_default());
         let is_same = before.active.map(|one| one.id) == key.backup.active.map(|one| one.id);
         if is_same || !key.reverts(restored, |id| before.versions.contains_key(&id)) {
             return Vec::new();
@@ -217,15 +224,21 @@ impl<'a> ActiveVersions<'a> {
         self.mark_outdated_attributes(change, &scopes, &is_restored)?;
         for series in all {
             let after = versions(change, &scopes, series)?;
-            let restored: BTreeMap<Id, bool> =
-                after.clone().into_iter().filter(|(id, _)| is_restored(*id)).collect();
+            let restored: BTreeSet<Id> = after.keys().copied().filter(|id| is_restored(*id)).collect();
             if restored.is_empty() {
                 continue;
             }
             let never_rotated =
                 KeyState { active: Some(ActiveVersion { number: 1, id: series.0 }), ..KeyState::default() };
-            let key = self.compare(series, self.before.get(&series).unwrap_or(&never_rotated), restored);
-            changed.extend(key.record(change, &after, result)?);
+            let before = self.before.get(&series).unwrap_or(&never_rotated);
+            let in_backup = self.backup_versions.get(&series).cloned().unwrap_or_else(|| {
+                // A restore of a user leaves out a first version that has another owner. If that is still active, it
+                // was active in the backup too.
+                let is_known = |id: &Id| restored.contains(id) || *id == series && before.is_active(series);
+                after.clone().into_iter().filter(|(id, _)| is_known(id)).collect()
+            });
+            changed
+                .extend(self.compare(series, before, in_backup).record(change, &restored, &after, result)?);
         }
         Ok(changed)
     }
@@ -256,12 +269,12 @@ impl Comparison<'_> {
     fn record(
         &self,
         change: &mut Change<'_>,
+        restored: &BTreeSet<Id>,
         after: &BTreeMap<Id, bool>,
         result: &mut Restored,
     ) -> Result<Option<ChangedKey>> {
         let (before, backup) = (self.before, &self.backup);
-        let restored: BTreeSet<Id> = backup.versions.keys().copied().collect();
-        let reverts = self.reverts(&restored, |id| after.contains_key(&id));
+        let reverts = self.reverts(restored, |id| after.contains_key(&id));
         let active = if reverts { backup.active } else { before.active };
         let unretired: Vec<Id> = after.iter().filter(|(_, retired)| !**retired).map(|(id, _)| *id).collect();
         let is_active = |id: Id| active.is_some_and(|active| active.id == id.0);

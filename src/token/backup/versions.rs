@@ -168,7 +168,8 @@ impl Versions<'_> {
         let (mut ids, replaced) = self.missing(change, force)?;
         let mut keys = ActiveVersions::read(change, &self.log, Some(self.series))?;
         keys.compare_with(change, &self.said)?;
-        for id in keys.also_needed(self.series, &self.rows, &ids) {
+        keys.set_backup_versions(self.series, &self.rows);
+        for id in keys.also_needed(self.series, &ids) {
             let present = change.load(Kind::Object, id)?;
             ids.extend(present.filter(|record| record.header.owner == owner).map(|_| id));
         }

@@ -46,4 +46,9 @@ pub const SCENARIOS: &[Scenario] = &[
         &[BeginRotation, BackUp, ImportCertificate, BeginRotation, ImportCertificate, Restore(User, Latest)],
     ),
     ("the newest survivor was never active", Pair, &[BeginRotation, RetireNow, DeleteActive, RotateSurvivor]),
+    (
+        "a given-up version comes back",
+        SharedWithKms,
+        &[BeginRotation, BackUp, GiveUpRotation, Restore(Key, Latest)],
+    ),
 ];
