@@ -246,10 +246,9 @@ fn misfit(view: &View, key: Handle, name: &str) -> Result<Option<(&'static str, 
     if let Some(reason) = reason {
         return Ok(Some((reason, "leave out --key, and a new one is made.".into())));
     }
-    let resume = || format!("`strongroom key resume {name}` ends that.");
     let dates = || format!("`strongroom key set-validity {name}` changes its dates.");
     Ok(match state::state_of(&attributes(&state::STATE)?, state::day(0)) {
-        "suspended" => Some(("it is suspended", resume())),
+        "suspended" => Some(("it is suspended", state::suspension_advice(name))),
         "not yet valid" => Some(("it is not valid yet", dates())),
         "expired" => Some(("its last day is over", dates())),
         _ => None,

@@ -293,7 +293,10 @@ impl Token {
         let may = |key: &Arc<Key>, found: Option<&Opened>| {
             policy::may(access, policy::using(key), key, found)?;
             if key.is_suspended() {
-                let why = format_args!("key {} is suspended by its owner", key.id());
+                let why = format_args!(
+                    "key {} is suspended, by its owner or by a restore because it may be stolen",
+                    key.id()
+                );
                 return Err(Error::KeyFunctionNotPermitted.because(why));
             }
             Ok((Arc::clone(key), ask(key, found)))

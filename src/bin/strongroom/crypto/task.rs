@@ -52,7 +52,9 @@ pub type Give<'a> = &'a mut dyn FnMut(&[u8]) -> Result<(), Failure>;
 pub fn refused(session: &Session, key: u64, error: Error) -> Failure {
     let values = session.attributes(key, state::STATE).unwrap_or_default();
     let next = match (error, state::state_of(&values, state::day(0))) {
-        (Error::KeyFunctionNotPermitted, "suspended") => "its owner ends that: `strongroom key resume KEY`.",
+        (Error::KeyFunctionNotPermitted, "suspended") => {
+            return Failure::from(error).next(state::suspension_advice("KEY"));
+        }
         (Error::KeyFunctionNotPermitted, "not yet valid" | "expired") => {
             "its owner changes its dates: `strongroom key set-validity KEY`."
         }

@@ -19,6 +19,14 @@ pub fn text(session: &Session, key: Handle, kind: AttributeType) -> Result<Strin
     Ok(String::from_utf8_lossy(&text_bytes(session, key, kind)?).into_owned())
 }
 
+/// The next step for a suspended key. Resuming one that a restore suspended would put a stolen key back into use.
+pub fn suspension_advice(key: &str) -> String {
+    format!(
+        "if a restore suspended it as possibly stolen, its owner first replaces it: `strongroom key rotate {key} \
+         --retire-now`. `strongroom key resume {key}` ends the suspension."
+    )
+}
+
 /// The day in UTC that is this many days from now, in the form of CK_DATE.
 pub fn day(days: u32) -> [u8; 8] {
     let at = SystemTime::now() + Duration::from_secs(u64::from(days) * 86_400);

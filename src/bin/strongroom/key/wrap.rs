@@ -67,7 +67,7 @@ impl Run for Wrap {
         for (key, name) in [(key, &self.payload), (wrapping, &self.wrapping)] {
             if read(&session, key, CKA_STRONGROOM_SUSPENDED).is_ok_and(|value| value == Value::Bool(true)) {
                 return Err(Failure::new(format!("{name} is suspended; nothing was wrapped."))
-                    .next(format!("`strongroom key resume {name}`, by its owner.")));
+                    .next(super::state::suspension_advice(name)));
             }
         }
         let params = self.method.params(self.hashes.hash, self.hashes.mgf);
