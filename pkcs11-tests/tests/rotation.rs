@@ -151,7 +151,7 @@ fn a_certificate_in_a_file_keeps_its_key_until_the_owner_has_the_next_one() {
     let key = house.one("file", CKO_PRIVATE_KEY);
     let early = house.command(&["key", "rotate", "file", "--finish"]).output().expect("strongroom");
     assert!(
-        !early.status.success() && said(&early).contains("No new version of file waits"),
+        !early.status.success() && said(&early).contains("file has no pending version"),
         "{}",
         said(&early)
     );
@@ -160,7 +160,7 @@ fn a_certificate_in_a_file_keeps_its_key_until_the_owner_has_the_next_one() {
     assert_eq!(house.done(&["key", "rotate", "file"])["key"], "file.next-2");
     assert_eq!((house.one("file", CKO_PRIVATE_KEY), house.sign(key)), (key, Ok(())));
     let refused = house.command(&["key", "rotate", "file.next-2"]).output().expect("strongroom");
-    assert!(!refused.status.success() && said(&refused).contains("waits to take the place of file"));
+    assert!(!refused.status.success() && said(&refused).contains("is the pending version of file"));
     let finished = house.done(&["key", "rotate", "file", "--finish"]);
     assert_eq!((&finished["key"], &finished["old"]), (&"file".into(), &"file.v1".into()));
     assert_eq!((&finished["version"], &finished["waits"]), (&2.into(), &false.into()));

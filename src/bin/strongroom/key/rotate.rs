@@ -25,7 +25,7 @@ use strongroom::token::{Handle, Rotated};
 pub struct Rotate {
     /// The key's label or its id.
     key: String,
-    /// The new version takes the place of the old one now: its certificate is there, or it needs none.
+    /// Activate the pending version now: its certificate is there, or it needs none.
     ///
     /// For a certificate in a file outside the token; one that you bring into the token does this by itself. For a secret key: when no
     /// program needs what the old version encrypted. The old version works until the end of the next day (UTC), for programs
@@ -49,16 +49,16 @@ impl Rotate {
         if let Some(before) = session.predecessor(found)? {
             let (key, before) = (&self.key, text(session, before, CKA_LABEL)?);
             return Err(Failure::new(format!(
-                "{key} waits to take the place of {before}; nothing was changed."
+                "{key} is the pending version of {before}; nothing was changed."
             ))
-            .next(format!("`strongroom key rotate {before} --finish` puts it there.")));
+            .next(format!("`strongroom key rotate {before} --finish` activates it.")));
         }
         let waiting = session.successor(found)?;
         let rotate: fn(&Session, Handle) -> Result<Rotated, Error> = match waiting {
             _ if self.retire_now => Session::rotate,
             None if self.finish => {
                 return Err(Failure::new(format!(
-                    "No new version of {} waits; nothing was changed.",
+                    "{} has no pending version; nothing was changed.",
                     self.key
                 ))
                 .next(format!("`strongroom key rotate {}` makes one.", self.key)));
@@ -73,7 +73,7 @@ impl Rotate {
             None => rotate_routinely,
         };
         let rotated = rotate(session, found).map_err(|error| self.failure(error))?;
-        rotation_answer(session, found, &rotated)
+        rotation_answer(session, found, &rotated, true)
     }
 
     /// The newest retired version can be rotated if the active one was deleted. The token refuses any other.
@@ -85,9 +85,9 @@ impl Rotate {
         };
         let key = &self.key;
         match rotated {
-            Ok(rotated) => rotation_answer(session, retired, &rotated),
+            Ok(rotated) => rotation_answer(session, retired, &rotated, false),
             Err(Error::ActionProhibited) => {
-                Err(Failure::new(format!("A newer version took the place of {key}; nothing was changed.")).next(format!(
+                Err(Failure::new(format!("{key} is a retired version; nothing was changed.")).next(format!(
                     "rotate the active version, or the newest one if none is active: `strongroom key versions {key}`."
                 )))
             }
@@ -157,13 +157,21 @@ fn is_relieved(session: &Session, key: Handle) -> Result<bool, Failure> {
 }
 
 /// Says which version has which CKA_ID. Each version is given by its label and its CKA_ID.
-fn id_locations((label, id): (&str, &[u8]), (old, old_id): (&str, &[u8]), is_pair: bool) -> String {
+fn id_locations(
+    (label, id): (&str, &[u8]),
+    (old, old_id): (&str, &[u8]),
+    is_pair: bool,
+    was_active: bool,
+) -> String {
     let has = |id: &[u8]| if id.is_empty() { "no CKA_ID".to_owned() } else { format!("CKA_ID {}", hex(id)) };
     let locations = format!("{label} has {}, and {old} has {}.", has(id), has(old_id));
     let has_moved = name_before(old_id) == Some(id);
     match has_moved {
         _ if is_pair || old_id.is_empty() => locations,
         true => locations + " The key's CKA_ID now finds the new version, which does not decrypt older data.",
+        false if !was_active => {
+            locations + " The new version's CKA_ID is new: update programs that encrypt by CKA_ID."
+        }
         false => {
             locations
                 + " The key's CKA_ID stays with the old version: programs that encrypt by it need the new one."
@@ -171,33 +179,33 @@ fn id_locations((label, id): (&str, &[u8]), (old, old_id): (&str, &[u8]), is_pai
     }
 }
 
-fn rotation_answer(session: &Session, before: Handle, rotated: &Rotated) -> Outcome {
+/// `was_active`: whether `before` was the active version, and not retired already.
+fn rotation_answer(session: &Session, before: Handle, rotated: &Rotated, was_active: bool) -> Outcome {
     let (label, old) = (described(session, rotated.key)?.label, described(session, before)?.label);
     let version = rotated.version;
     let waits = !is(session, before, CKA_STRONGROOM_RETIRED)?;
     let is_pair = read(session, before, CKA_CLASS)? == Value::Ulong(CKO_PRIVATE_KEY);
+    let finish = format!("`strongroom key rotate {old} --finish`");
+    let pending = format!("Version {version}, {label}, is pending: programs still use {old}.");
     let sentence = match waits {
         true if is_pair && session.is_certified(rotated.key)? => format!(
-            "{label} is version {version} of {old}. It waits, and {old} works as before.\nThe token has a certificate for \
-             it, which another user brought, or which was not valid then: `strongroom certificate list`. If that is the right one, \
-             `strongroom key rotate {old} --finish` puts both in their place."
+            "{pending}\nThe token has a certificate for it, which another user brought, or which was not valid then: \
+             `strongroom certificate list`. If that is the right one, {finish} activates both."
         ),
-        true if is_pair => format!(
-            "{label} is version {version} of {old}. It waits for a certificate; until then {old} works as before.\nA \
-             certificate in the token puts it in its place, or `strongroom key rotate {old} --finish`."
-        ),
-        true => format!(
-            "{label} is version {version} of {old}. It waits, and {old} works as before: programs have data that it \
-             encrypted.\nWhen none needs that any more, `strongroom key rotate {old} --finish` puts the new one in its place."
-        ),
+        true if is_pair => {
+            format!("{pending}\nTo activate it, import a certificate for it, or run {finish}.")
+        }
+        true => {
+            format!("{pending}\nWhen no program needs the data that {old} encrypted, {finish} activates it.")
+        }
         false => {
             let last = match read(session, before, CKA_END_DATE)? {
                 Value::Date(Some(last)) if last >= day(0) && is_relieved(session, before)? => {
                     format!("works until the end of {} (UTC): restart what still uses it", shown(&last))
                 }
-                _ => "makes nothing new".to_owned(),
+                _ => "no longer signs, encrypts or wraps".to_owned(),
             };
-            format!("{label} is version {version} now. The one before is {old}, and {last}.")
+            format!("{label} is version {version} now. The previous version, {old}, is retired and {last}.")
         }
     };
     let id = text(session, rotated.key, CKA_UNIQUE_ID)?;
@@ -211,7 +219,7 @@ fn rotation_answer(session: &Session, before: Handle, rotated: &Rotated) -> Outc
         }),
     );
     if !waits {
-        answer = answer.and(id_locations((&label, &key_id), (&old, &old_key_id), is_pair));
+        answer = answer.and(id_locations((&label, &key_id), (&old, &old_key_id), is_pair, was_active));
     }
     if is(session, rotated.key, CKA_STRONGROOM_SUSPENDED)? {
         answer = answer.and(format!("It is suspended, as the key was: `strongroom key resume {label}`."));
