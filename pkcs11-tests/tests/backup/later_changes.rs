@@ -168,6 +168,70 @@ fn a_secret_key_returns_to_its_state_in_the_backup_and_dropped_versions_are_name
 }
 
 #[test]
+fn a_pending_version_that_is_restored_alone_stays_pending() {
+    for kind in ["AES-256", "P-256"] {
+        let host = Host::new();
+        host.run(&format!("key create k --type {kind}"));
+        host.run("key rotate k");
+        let (active, pending) = (host.id("k"), host.id("k.next"));
+        let (versions, objects) = (host.versions("k"), host.current_objects());
+        host.back_up("pending");
+        let restore =
+            |options: &str| host.json(&format!("backup restore @pending --recovery-key @recovery {options}"));
+        for (deletes, options) in [
+            (true, format!("--only-key {pending}")),
+            (true, format!("--only-version {pending}")),
+            (true, format!("--only-key {active}")),
+            (false, format!("--only-key {pending} --force")),
+        ] {
+            if deletes {
+                host.run("key delete k.next --yes");
+            }
+            assert_eq!(restore(&options)["keys"], json!([]), "{kind} {options}");
+            assert_eq!(host.versions("k"), versions, "{kind} {options}");
+            assert_eq!(host.current_objects(), objects, "{kind} {options}");
+        }
+        host.run("key delete k --yes");
+        restore(&format!("--only-version {pending}"));
+        restore(&format!("--only-version {active}"));
+        assert_eq!(host.versions("k"), versions, "{kind}");
+    }
+}
+
+#[test]
+fn deleting_the_active_version_alone_activates_the_pending_one() {
+    for (kind, operation, named) in [("P-256", "sign", 2), ("AES-256", "encrypt", 1)] {
+        let host = Host::new();
+        host.run(&format!("key create k --type {kind} --id 0102"));
+        host.run("key rotate k");
+        let pending = host.id("k.next");
+        let output = host.run("key delete k --only --yes");
+        assert!(output.contains("Version 2 was pending and is active now"), "{output}");
+        assert_eq!((host.id("k"), host.versions("k").len()), (pending, 1), "{kind}");
+        assert_eq!(host.current_objects().len(), named, "{kind}");
+        host.run(&format!("crypto {operation} k --data x"));
+        let rotated = host.json("key rotate k");
+        assert_eq!((&rotated["key"], &rotated["old_key_id"]), (&json!("k.next"), &json!("0102")), "{kind}");
+
+        let versions = host.versions("k");
+        host.run("key set-attribute k --name destroyable --value false");
+        host.fails("key delete k --only --yes");
+        assert_eq!(host.versions("k"), versions, "{kind}");
+    }
+}
+
+#[test]
+fn rotating_a_retired_secret_key_says_that_its_id_is_new() {
+    let host = Host::new();
+    host.run("key create k --type AES-256 --id 01");
+    host.run("key rotate k");
+    host.run("key rotate k --finish");
+    host.run("key delete k --only --yes");
+    let output = host.run("key rotate k.v1");
+    assert!(output.contains("CKA_ID is new") && !output.contains("stays with"), "{output}");
+}
+
+#[test]
 fn a_key_that_was_retired_as_stolen_comes_back_suspended() {
     let host = Host::new();
     host.run("key create k");
@@ -180,7 +244,12 @@ fn a_key_that_was_retired_as_stolen_comes_back_suspended() {
         host.run("crypto sign k --data x");
         let restored = host.json(&host.prepare(kind, "before", &stolen[0]));
         assert_eq!(restored["keys"][0]["suspended"], json!(stolen), "{kind:?}");
-        assert!(host.fails("crypto sign k --data x").contains("suspended"), "{kind:?}");
+        let refusal = host.fails("crypto sign k --data x");
+        let before_resume = refusal.split("key resume").next().expect("a message");
+        assert!(
+            before_resume.contains("stolen") && before_resume.contains("--retire-now"),
+            "{kind:?}: {refusal}"
+        );
         assert!(host.fails("crypto sign k.next --data x").contains("suspended"), "{kind:?}");
     }
     host.run("key rotate k --retire-now");

@@ -41,6 +41,8 @@ pub enum Restore {
     Key,
     /// `--only-key --force`, which also replaces versions that exist.
     KeyForced,
+    /// The same for the newest version in the backup, which may be pending. The others name the oldest.
+    NewestForced,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -90,9 +92,9 @@ impl Action {
     /// The next actions of a random sequence. Single actions would seldom put a backup in the middle of a rotation, so
     /// some choices are a whole rotation with a backup, and the restore that follows.
     pub fn random(chance: &mut Chance) -> Vec<Action> {
-        use self::Restore::{Key, KeyForced, Token, User};
+        use self::Restore::{Key, KeyForced, NewestForced, Token, User};
         use Action::*;
-        let kind = chance.one(&[Token, Token, User, Key, KeyForced]);
+        let kind = chance.one(&[Token, Token, User, Key, KeyForced, NewestForced]);
         if chance.below(12) == 0 {
             let end =
                 chance.one(&[FinishRotation, FinishRotation, ImportCertificate, GiveUpRotation, RetireNow]);

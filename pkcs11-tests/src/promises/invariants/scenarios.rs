@@ -2,7 +2,7 @@
 
 use super::Action::{self, *};
 use super::Backup::{First, Latest};
-use super::Restore::{Key, Token, User};
+use super::Restore::{Key, NewestForced, Token, User};
 use super::TestKey::{self, OwnedByKms, Pair, SharedWithKms};
 
 /// A name, the key, and actions that must all apply.
@@ -50,5 +50,12 @@ pub const SCENARIOS: &[Scenario] = &[
         "a given-up version comes back",
         SharedWithKms,
         &[BeginRotation, BackUp, GiveUpRotation, Restore(Key, Latest)],
+    ),
+    ("a pending version is replaced", Pair, &[BeginRotation, BackUp, Restore(NewestForced, Latest)]),
+    ("the active version is deleted during a rotation", Pair, &[BeginRotation, DeleteActive]),
+    (
+        "a KMS key's active version is deleted during a rotation",
+        SharedWithKms,
+        &[BeginRotation, DeleteActive],
     ),
 ];

@@ -115,6 +115,7 @@ struct BackupFile {
     versions: BTreeSet<String>,
     /// The id by which `--only-key` names the key.
     key_id: Option<String>,
+    newest_id: Option<String>,
     lacks_active: bool,
 }
 

@@ -48,12 +48,14 @@ impl Sequence<'_, '_> {
                 .and_then(|()| self.require_active(pending)),
             (Action::GiveUpRotation, Some(_), Some(pending)) => self.delete_version(state, pending),
             (Action::RetireNow, Some(active), _) => self.retire_now(state, active),
-            // A pending version whose predecessor was deleted keeps its label, and is active under it.
             (Action::RotateSurvivor, None, None) => self.retire_now(state, state.versions.last()?),
             (Action::ImportCertificate, Some(active), pending) if self.key == TestKey::Pair => {
                 self.import_certificate(state, pending.unwrap_or(active))?
             }
-            (Action::DeleteActive, Some(active), _) => {
+            (Action::DeleteActive, Some(active), Some(pending)) => {
+                self.delete_version(state, active).and_then(|()| self.require_active(pending))
+            }
+            (Action::DeleteActive, Some(active), None) => {
                 self.history.may_lack_active = true;
                 self.delete_version(state, active)
             }
@@ -126,7 +128,14 @@ impl Sequence<'_, '_> {
         let versions = self.history.live.clone();
         // Ids are random, so the choice goes by the order in which the versions appeared.
         let key_id = self.history.order.iter().find(|id| versions.contains(*id)).cloned();
-        self.backups.push(BackupFile { name, versions, key_id, lacks_active: self.history.may_lack_active });
+        let newest_id = self.history.order.iter().rfind(|id| versions.contains(*id)).cloned();
+        self.backups.push(BackupFile {
+            name,
+            versions,
+            key_id,
+            newest_id,
+            lacks_active: self.history.may_lack_active,
+        });
     }
 
     fn restore(&mut self, kind: Restore, backup: Backup) -> Option<Checked> {
@@ -139,7 +148,10 @@ impl Sequence<'_, '_> {
             Restore::User => format!("--only-user {}", self.key.owner()),
             Restore::Key if has_owner && !is_complete => format!("--only-key {}", backup.key_id.as_ref()?),
             Restore::KeyForced if has_owner => format!("--only-key {} --force", backup.key_id.as_ref()?),
-            Restore::Key | Restore::KeyForced => return None,
+            Restore::NewestForced if has_owner => {
+                format!("--only-key {} --force", backup.newest_id.as_ref()?)
+            }
+            Restore::Key | Restore::KeyForced | Restore::NewestForced => return None,
         };
         // These two discard the versions that were made after the backup.
         if matches!(kind, Restore::Token | Restore::User) {
