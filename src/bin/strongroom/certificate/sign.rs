@@ -3,6 +3,7 @@
 use super::algorithm;
 use super::names::{host, subject};
 use super::signer::{Content, Signed, Signer, alternative_names, extension, key_identifier, unwritten};
+use super::validity::preference;
 use crate::context::Context;
 use crate::crypto::signature;
 use crate::key::import::sound::half;
@@ -147,11 +148,14 @@ fn end(certificate: &Certificate) -> Duration {
 }
 
 impl Sign {
-    /// The CA's own certificate: the one that --ca-certificate names, or that of the token which ends last.
+    /// The CA's own certificate: the one that --ca-certificate names, or the best in the token by [`preference`].
     fn issuer(&self, signer: &Signer) -> Result<Certificate, Failure> {
         let found = candidates(&signer.session, self.ca_certificate.as_deref())?;
-        let certificates = found.iter().filter_map(|der| Certificate::from_der(der).ok());
-        certificates.filter(|one| is_ca_of(signer, one)).max_by_key(end).ok_or_else(|| match self.ca_certificate {
+        let now = SystemTime::now();
+        let certificates = found.iter().filter_map(|der| Some((der, Certificate::from_der(der).ok()?)));
+        let best =
+            certificates.filter(|(_, one)| is_ca_of(signer, one)).max_by_key(|(der, _)| preference(der, now));
+        best.map(|(_, one)| one).ok_or_else(|| match self.ca_certificate {
             Some(_) => Failure::new(format!("This is no CA's certificate of the key {}.", self.key))
                 .next("name the one that belongs to it."),
             None => Failure::new(format!("The token has no CA's certificate of the key {}.", self.key)).next(format!(
@@ -165,14 +169,15 @@ impl Sign {
     fn validity(&self, issuer: &Certificate) -> Result<Validity, Failure> {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let begin = issuer.tbs_certificate().validity().not_before.to_unix_duration();
-        let left =
-            end(issuer).checked_sub(now).filter(|left| !left.is_zero() && begin <= now).ok_or_else(|| {
-                Failure::new(format!(
-                    "The CA's certificate is not valid today; it ends on {}.",
-                    day(end(issuer))
-                ))
+        if now < begin {
+            let start = moment(begin.as_secs());
+            return Err(Failure::new(format!("The CA's certificate is not valid before {start}."))
+                .next("wait until then, or give the CA a certificate that is valid today."));
+        }
+        let left = end(issuer).checked_sub(now).filter(|left| !left.is_zero()).ok_or_else(|| {
+            Failure::new(format!("The CA's certificate expired on {}.", day(end(issuer))))
                 .next("give the CA a new certificate first.")
-            })?;
+        })?;
         let wanted = Duration::from_secs(self.days * 24 * 3600);
         if left + Duration::from_secs(24 * 3600) < wanted {
             notice(format!("The certificate ends with the CA's own, on {}.", day(end(issuer))));

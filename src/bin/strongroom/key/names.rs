@@ -5,6 +5,7 @@ use crate::output::Failure;
 use cryptoki_sys::*;
 use std::collections::HashMap;
 use strongroom::object::attribute::AttributeType;
+use strongroom::object::certificate::without_period_suffix;
 use strongroom::object::{Template, Value};
 use strongroom::service::command::Session;
 use strongroom::token::Handle;
@@ -102,7 +103,9 @@ impl Certificates {
             let [Ok(Value::Bytes(id)), label] = &values[..] else { continue };
             let label = label.as_ref().ok().and_then(Value::bytes).unwrap_or_default();
             let known: &mut String = labels.entry(id.clone()).or_default();
-            if known.is_empty() {
+            // A certificate that is stored as upcoming or expired names its key only if there is no other.
+            let is_set_aside = without_period_suffix(known) != known.as_str();
+            if known.is_empty() || (is_set_aside && !label.is_empty()) {
                 *known = String::from_utf8_lossy(label).into_owned();
             }
         }

@@ -3,6 +3,7 @@
 use super::{calls, refused};
 use crate::Run;
 use crate::certificate::sign::candidates;
+use crate::certificate::validity::preference;
 use crate::certificate::{bytes, last_day};
 use crate::context::Context;
 use crate::key::find::{find_one, text};
@@ -10,6 +11,7 @@ use crate::output::{Answer, Failure, Outcome};
 use cryptoki_sys::{CKA_CLASS, CKA_LABEL, CKA_PUBLIC_KEY_INFO, CKO_PRIVATE_KEY};
 use serde_json::json;
 use std::path::PathBuf;
+use std::time::SystemTime;
 use strongroom::audit::hex;
 use strongroom::crypto::Hash;
 use strongroom::error::printable;
@@ -23,7 +25,7 @@ use x509_parser::parse_x509_certificate;
 pub struct Link {
     /// The key's label or its id.
     key: String,
-    /// A file with the key's certificate [default: the one in the token that ends last].
+    /// A file with the key's certificate [default: the valid one in the token that ends last].
     #[arg(value_name = "CERTIFICATE-FILE")]
     certificate: Option<PathBuf>,
     /// Take the machine's store, for services, and not this account's. Needs an administrator.
@@ -37,13 +39,14 @@ impl Run for Link {
         let key = find_one(&session, &self.key, &[CKO_PRIVATE_KEY])?;
         let (label, info) = (self.label(&session, key)?, bytes(&session, key, CKA_PUBLIC_KEY_INFO)?);
         let found = candidates(&session, self.certificate.as_deref())?;
+        let now = SystemTime::now();
         let (der, certificate) = found
             .iter()
             .filter_map(|der| {
                 parse_x509_certificate(der).ok().map(|(rest, one)| (&der[..der.len() - rest.len()], one))
             })
             .filter(|(_, one)| one.public_key().raw == info)
-            .max_by_key(|(_, one)| one.validity().not_after)
+            .max_by_key(|(der, _)| preference(der, now))
             .ok_or_else(|| self.no_certificate())?;
         calls::add_certificate(der, (PROVIDER, &label), self.machine)
             .map_err(refused("store the certificate"))?;
