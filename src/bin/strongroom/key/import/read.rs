@@ -55,21 +55,42 @@ pub enum Encoding {
     Base64,
 }
 
-/// The characters of a text file without its byte order mark, blanks and line breaks. `None`: it is no text.
-fn without_whitespace(bytes: &[u8]) -> Option<Secret> {
+/// The characters of a text file without its byte order mark, whitespace, trailing NULs and enclosing quotes. `None`: it
+/// is no text.
+fn bare_text(bytes: &[u8]) -> Option<Secret> {
     let text = Secret::from(config::text(bytes).ok()?.into_bytes());
     let mut packed = String::with_capacity(text.len());
     packed.extend(std::str::from_utf8(&text).ok()?.split_whitespace());
-    Some(Secret::from(packed.into_bytes()))
+    let packed = Secret::from(packed.into_bytes());
+    let text = std::str::from_utf8(&packed).ok()?.trim_end_matches('\0');
+    let unquoted = ['"', '\''].into_iter().find_map(|quote| text.strip_prefix(quote)?.strip_suffix(quote));
+    Some(Secret::from(unquoted.unwrap_or(text).as_bytes().to_vec()))
 }
 
-/// Whether the bytes of a file may be a key written as text, in hex or base64. A random key never looks like text.
+/// Whether the bytes of a file may be a key written as text, in hex or base64.
 pub fn is_text(bytes: &[u8]) -> bool {
-    let Some(text) = without_whitespace(bytes) else { return false };
+    /// Fewer characters could be random bytes. For this many the probability is below 2^-31, and for 32 below 2^-55.
+    const MIN_CHARACTERS: usize = 16;
+    let Some(text) = bare_text(bytes).filter(|text| text.len() >= MIN_CHARACTERS) else { return false };
     let padding = text.iter().rev().take_while(|byte| **byte == b'=').count();
-    // The digits of hex are among those of base64.
-    let is_digit = |byte: &u8| byte.is_ascii_alphanumeric() || b"+/-_".contains(byte);
-    text.len() >= 16 && text[..text.len() - padding].iter().all(is_digit)
+    let is_base64 = |byte: &u8| byte.is_ascii_alphanumeric() || b"+/-_".contains(byte);
+    let is_hex = |byte: &u8| byte.is_ascii_hexdigit() || b":,xX".contains(byte);
+    text[..text.len() - padding].iter().all(is_base64) || text.iter().all(is_hex)
+}
+
+/// Reads hex with or without colons. `0x` may stand before all of it, or before each byte of a list.
+fn decode_hex(text: &str) -> Option<Vec<u8>> {
+    let text = Secret::from(text.to_ascii_lowercase().into_bytes());
+    let text = std::str::from_utf8(&text).ok()?;
+    let Some(rest) = text.strip_prefix("0x") else { return Some(hex(text).ok()?.0) };
+    if !rest.contains("0x") {
+        return Some(hex(rest).ok()?.0);
+    }
+    let byte = |digits: &str| match hex(digits.trim_end_matches(',')).ok()?.0[..] {
+        [byte] => Some(byte),
+        _ => None,
+    };
+    rest.split("0x").map(byte).collect()
 }
 
 /// Where the password of a file of keys comes from.
@@ -146,7 +167,7 @@ pub fn stem(path: &Path) -> String {
 /// A secret key's bytes. `encoding`: `None` if nobody said how they stand in the file.
 pub fn secret(path: &Path, encoding: Option<Encoding>) -> Result<Secret, Failure> {
     let bytes = file(path)?;
-    let packed = without_whitespace(&bytes);
+    let packed = bare_text(&bytes);
     let text = || std::str::from_utf8(packed.as_ref()?).ok();
     let (read, what) = match encoding {
         None if is_text(&bytes) => {
@@ -157,7 +178,7 @@ pub fn secret(path: &Path, encoding: Option<Encoding>) -> Result<Secret, Failure
             .next("say --encoding hex or base64; or binary, if these characters are the key."));
         }
         None | Some(Encoding::Binary) => return Ok(bytes),
-        Some(Encoding::Hex) => (text().and_then(|text| Some(hex(text).ok()?.0)), "this is not hex"),
+        Some(Encoding::Hex) => (text().and_then(decode_hex), "this is not hex"),
         Some(Encoding::Base64) => {
             let plain = text().map(|text| text.replace('-', "+").replace('_', "/"));
             let read = plain.and_then(|text| STANDARD_NO_PAD.decode(text.trim_end_matches('=')).ok());
