@@ -6,6 +6,7 @@
 
 use super::{label_of, stored};
 use crate::key::describe::Seen;
+use crate::key::find::text;
 use crate::key::state;
 use crate::output::{Failure, moment};
 use cryptoki_sys::*;
@@ -18,6 +19,8 @@ use strongroom::service::command::Session;
 use strongroom::token::Handle;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::parse_x509_certificate;
+
+const IMPORT_AGAIN: &str = " Import it again when it is valid.";
 
 /// A rotation whose pending version is the certificate's key.
 struct Rotation {
@@ -47,6 +50,8 @@ pub struct Renewal {
     kept: Vec<Handle>,
     /// The label of a certificate with the same key and subject, without the suffix of one that is not valid.
     pub inherited_label: Option<String>,
+    /// A valid certificate with the same key and subject is imported with it.
+    has_valid_in_file: bool,
     rotation: Option<Rotation>,
     /// The label under which it is stored.
     label: String,
@@ -70,6 +75,7 @@ impl Renewal {
             replaced: Vec::new(),
             kept: Vec::new(),
             inherited_label: None,
+            has_valid_in_file: file.iter().any(|other| is_valid_for(other, new)),
             rotation: rotation_of(session, new)?,
             label: String::new(),
         };
@@ -139,7 +145,10 @@ impl Renewal {
         self.label = match pending_label.filter(|label| !label.is_empty()) {
             _ if self.period == Period::Valid => wanted,
             Some(label) => label + self.period.label_suffix(),
-            None if self.rotation.is_some() || self.kept.iter().any(is_valid_namesake) => {
+            None if self.rotation.is_some()
+                || self.has_valid_in_file
+                || self.kept.iter().any(is_valid_namesake) =>
+            {
                 wanted + self.period.label_suffix()
             }
             None => wanted,
@@ -159,6 +168,7 @@ impl Renewal {
         session: &Session,
         notes: &mut Vec<String>,
     ) -> Result<Option<FinishedRotation>, Failure> {
+        let mut label = self.label.clone();
         if let Some(present) = self.present {
             if !self.activates_stored(session) {
                 return Ok(None);
@@ -171,8 +181,8 @@ impl Renewal {
                 Some(_) => {}
                 None => {
                     let own = label_of(session, present);
-                    let label = self.inherited_label.as_deref().unwrap_or(without_period_suffix(&own));
-                    session.modify(present, [(CKA_LABEL, Value::Bytes(label.into()))])?;
+                    label = self.inherited_label.as_deref().unwrap_or(without_period_suffix(&own)).to_owned();
+                    session.modify(present, [text(CKA_LABEL, &label)])?;
                     notes.push(format!("The stored certificate {own} is valid now, and is called {label}."));
                 }
             }
@@ -186,6 +196,9 @@ impl Renewal {
                 }
             });
         }
+        if self.period == Period::Valid && self.rotation.is_none() {
+            self.relabel_invalid(session, &label, notes);
+        }
         if self.period != Period::Valid {
             notes.push(self.invalid_note());
         } else if let Some(other) = self.kept.iter().find(|other| is_in_service(session, **other)) {
@@ -198,15 +211,34 @@ impl Renewal {
         self.finished_rotation(session, notes)
     }
 
+    /// Appends a suffix to the labels of the key's invalid certificates that have `label`, which is the valid one's now.
+    fn relabel_invalid(&self, session: &Session, label: &str, notes: &mut Vec<String>) {
+        for &other in self.kept.iter().filter(|other| label_of(session, **other) == label) {
+            let period = period_of(&Seen { session, key: other }.bytes(CKA_VALUE));
+            let state = match period {
+                Period::Valid => continue,
+                Period::NotYetValid => "is not yet valid",
+                Period::Expired => "has expired",
+            };
+            let renamed = format!("{label}{}", period.label_suffix());
+            // Another user's certificate cannot be changed; `apply` then warns that the key has two.
+            if session.modify(other, [text(CKA_LABEL, &renamed)]).is_ok() {
+                let advice = if period == Period::NotYetValid { IMPORT_AGAIN } else { "" };
+                notes.push(format!("The key's certificate that {state} is called {renamed} now.{advice}"));
+            }
+        }
+    }
+
     fn invalid_note(&self) -> String {
+        let has_other = self.has_valid_in_file || !self.kept.is_empty();
         let mut note = format!("The certificate {} {}.", self.label, self.why_invalid());
         if self.rotation.is_some() {
             note += " It is stored, but does not finish the rotation: the old key stays active.";
-        } else if !self.kept.is_empty() {
+        } else if has_other {
             note += " It is stored beside the key's other certificate, and does not replace it.";
         }
-        if self.period == Period::NotYetValid && (self.rotation.is_some() || !self.kept.is_empty()) {
-            note += " Import it again when it is valid.";
+        if self.period == Period::NotYetValid && (self.rotation.is_some() || has_other) {
+            note += IMPORT_AGAIN;
         }
         note
     }
@@ -245,6 +277,14 @@ fn is_same_identity((old_der, old): (&[u8], &X509Certificate<'_>), new: &X509Cer
     // As text: programs encode the same name in different ways.
     old.subject().to_string() == new.subject().to_string()
         && (!is_ca(old_der) || old.issuer().to_string() == new.issuer().to_string())
+}
+
+/// Whether `der` is a valid certificate with the key and the identity of `new`.
+fn is_valid_for(der: &[u8], new: &X509Certificate<'_>) -> bool {
+    let Ok((_, other)) = parse_x509_certificate(der) else { return false };
+    other.public_key().raw == new.public_key().raw
+        && period_of(der) == Period::Valid
+        && is_same_identity((der, &other), new)
 }
 
 /// Whether a certificate has a label by which programs look for it.
