@@ -220,7 +220,8 @@ impl Token {
                 if period(certificate) == Period::Valid {
                     self.finish_rotation(access, before)?;
                 } else {
-                    log::warn!("the certificate is not valid today, so its key stays a pending version");
+                    // Not a warning: the command prints those, and it reports this itself.
+                    log::info!("the certificate is not valid today, so its key stays a pending version");
                 }
                 continue;
             }
