@@ -199,6 +199,50 @@ fn an_invalid_certificate_replaces_no_valid_one() {
 }
 
 #[test]
+fn a_valid_certificate_takes_the_label_from_a_future_one() {
+    let vault = house();
+    play(&vault, "issue web now.crt; issue web future.crt +20d; strongroom certificate import future.crt");
+    assert_eq!(labels(&vault), ["web"]);
+    let said = play(&vault, "strongroom certificate import now.crt");
+    assert!(said.contains("is called web.upcoming now") && !said.contains("another alias"), "{said}");
+    assert_eq!(labels(&vault), ["web", "web.upcoming"]);
+    serves(&vault, "strongroom", "now.crt");
+    play(&vault, "later +21d certificate import future.crt");
+    assert_eq!(labels(&vault), ["web"]);
+    serves(&vault, "strongroom", "future.crt");
+    // Both in one file, in either order.
+    play(&vault, "strongroom certificate delete web");
+    for files in ["future.crt now.crt", "now.crt future.crt"] {
+        play(&vault, &format!("cat {files} >both.pem; strongroom certificate import both.pem"));
+        assert_eq!(labels(&vault), ["web", "web.upcoming"]);
+        serves(&vault, "strongroom", "now.crt");
+        play(&vault, "for one in web web.upcoming; do strongroom certificate delete $one; done");
+    }
+}
+
+#[test]
+fn a_ca_signs_with_its_valid_certificate() {
+    let vault = house();
+    play(
+        &vault,
+        "strongroom key create ca; strongroom certificate request web --host w --out w.csr
+         for days in 0 30 60; do later +${days}d certificate self-sign ca --ca --subject CN=CA --out $days.pem; done
+         strongroom certificate import 30.pem 60.pem",
+    );
+    let start =
+        vault.json(&["certificate", "show", "30.pem"])["valid_from"].as_str().expect("a time").to_owned();
+    let said = vault.refused(1, &["certificate", "sign", "ca", "w.csr"]);
+    assert!(said.contains(&format!("is not valid before {start}")), "{said}");
+    play(
+        &vault,
+        "strongroom certificate import 0.pem; strongroom certificate sign ca w.csr --out w.pem
+         openssl verify -CAfile 0.pem w.pem",
+    );
+    let said = play(&vault, "later +500d certificate sign ca w.csr || true");
+    assert!(said.contains("expired on"), "{said}");
+}
+
+#[test]
 fn an_invalid_certificate_finishes_no_rotation() {
     let vault = house();
     play(
@@ -215,6 +259,8 @@ fn an_invalid_certificate_finishes_no_rotation() {
             assert!(said.contains("does not finish the rotation"), "{said}");
         }
     }
+    let said = play(&vault, "issue web.next local.crt -150d; strongroom certificate import local.crt");
+    assert!(said.contains("does not finish the rotation") && !said.contains("pending version"), "{said}");
     assert_eq!(vault.json(&["key", "info", "web.next"])["state"], "waits");
     serves(&vault, "strongroom", "old.crt");
     let said = play(&vault, "later +61d certificate import future.crt --json");
@@ -334,7 +380,11 @@ fn a_secret_key_is_rotated_alike_here_and_at_a_service() {
 fn a_secret_key_as_text_is_refused_in_every_layout() {
     let vault = Vault::new();
     let (hex, base64) = ("a1".repeat(16), "oaGhoaGhoaGhoaGhoaGhoQ==");
-    for (encoding, text) in [("hex", &*hex), ("base64", base64)] {
+    let (colons, prefixed, list) = (["a1"; 16].join(":"), format!("0x{hex}"), ["0XA1"; 16].join(", "));
+    vault.write("plain", "0123456789abcdef");
+    let expected = vault.openssl(&format!("enc -aes-128-ecb -nopad -K {hex} -in plain"));
+    let hex_forms = [&hex, &colons, &prefixed, &list].map(|text| ("hex", text.as_str()));
+    for (encoding, text) in hex_forms.into_iter().chain([("base64", base64)]) {
         let (head, tail) = text.split_at(12);
         let utf16 = format!("\u{feff}{text}\r\n").encode_utf16().flat_map(u16::to_le_bytes).collect();
         let layouts = [
@@ -343,13 +393,27 @@ fn a_secret_key_as_text_is_refused_in_every_layout() {
             format!(" {head} {tail}\t"),
             format!("\u{feff}{text}"),
             format!("{head}\n{tail}\n"),
+            format!("\"{text}\"\n"),
+            format!("'{text}'\0"),
+            format!("{text}\n\0"),
         ];
         for layout in layouts.map(String::into_bytes).into_iter().chain([utf16]) {
             vault.write("key", &layout);
             let import = ["key", "import", "secret", "key", "--key-type", "generic-secret"];
             assert!(vault.refused(1, &import).contains("--encoding"), "{layout:?}");
-            vault.said(&[&import[..], &["--encoding", encoding, "--skip-existing"]].concat());
+            vault.said(
+                &[&import[..5], &["aes", "--encoding", encoding, "--id", "01", "--skip-existing"]].concat(),
+            );
         }
+        assert_eq!(vault.keys().len(), 1, "all layouts give a key of the same length");
+        vault.pkcs11_tool(&["--encrypt", "-m", "AES-ECB", "--id", "01", "-i", "plain", "-o", "sealed"]);
+        assert_eq!(vault.read("sealed"), expected, "{text}");
+        vault.said(&["key", "delete", "key", "--yes"]);
     }
-    assert_eq!(vault.keys().len(), 1, "all layouts are the same key");
+    // Binary keys that only begin and end like text.
+    for key in [&b"\"\x01\x02abcdefghijklmnopqrstuvwxyz01\""[..], b"abcd\0\0\0\0\0\0\0\0\0\0\0\0", &[0; 32]] {
+        vault.write("binary", key);
+        vault.said(&["key", "import", "secret", "binary", "--key-type", "aes"]);
+        vault.said(&["key", "delete", "binary", "--yes"]);
+    }
 }
