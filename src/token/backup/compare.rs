@@ -4,7 +4,7 @@
 use super::contents::Reading;
 use crate::audit::{Entry, Event, Tip, hash, hex};
 use crate::error::Result;
-use crate::store::{Line, Row, Store};
+use crate::store::{Change, Line, Row, Store};
 use std::collections::VecDeque;
 
 /// How many entries of the present log are read at once.
@@ -152,6 +152,21 @@ impl Comparison {
     /// Whether the backup's log should go on: it has what happened since, and the present one does not.
     pub fn takes_backups_log(&self) -> bool {
         !self.follows && self.forgettable
+    }
+
+    /// Whether the comparison still holds in this transaction. Programs may have logged in and used keys meanwhile.
+    pub fn holds_in(&self, change: &Change<'_>) -> Result<bool> {
+        let tip = change.tip();
+        if self.takes_backups_log() || tip.sequence <= self.present.sequence {
+            return Ok(tip == self.present);
+        }
+        for sequence in self.present.sequence + 1..=tip.sequence {
+            let entry = change.line(sequence)?.and_then(|line| Entry::parse(&line));
+            if !entry.is_some_and(|entry| HARMLESS.iter().any(|event| event.name() == entry.event)) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     /// Why the restore needs force, if it does.

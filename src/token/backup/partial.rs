@@ -4,7 +4,7 @@ use super::active_versions::{ActiveVersions, RotationLog};
 use super::contents::{self, Contents};
 use super::recipients::Secrets;
 use super::restore::{Restored, Terms, What, chosen, forget_requests, note, other_key, put_all};
-use super::revocations::{Distrusted, keep_locked, locked_users, raise_logout_counters};
+use super::revocations::{Distrusted, LockedSince, keep_locked, locked_users, raise_logout_counters};
 use super::versions::{Sought, Wanted};
 use super::{notices, public_objects};
 use crate::error::{Error, Result};
@@ -96,6 +96,7 @@ impl Token {
         let user = gathered.contents.people.get(&row.record.header.id).ok_or_else(|| no_user(name))?;
         let (policy, log) = (store.reset_policy()?, RotationLog::read(&store)?);
         let mut restored = Restored::default();
+        let locked_since = LockedSince::read(&store, gathered.contents.header.sequence)?;
         let written = self.write(&store, Durable::AsConfigured, |change| {
             still_good(change, officer)?;
             let id = user.header.id;
@@ -130,6 +131,7 @@ impl Token {
             restored.notices.untrusted = gathered.distrusted.among(&own);
             restored.notices.dropped = notices::dropped(&gone, own);
             keep_locked(change, &locked)?;
+            locked_since.apply(change, |user| user == id)?;
             restored.notices.locked.extend(change.user(id)?.filter(User::is_barred).map(|user| user.name));
             raise_logout_counters(change, &gathered.contents.logouts)?;
             restored.returned.add_user(change, id, policy)?;

@@ -12,7 +12,7 @@ use super::notices::{self, Notices};
 use super::public_objects;
 use super::recipients::Secrets;
 use super::returned::Returned;
-use super::revocations::{Distrusted, keep_locked, locked_users, raise_logout_counters};
+use super::revocations::{Distrusted, LockedSince, keep_locked, locked_users, raise_logout_counters};
 use crate::audit::{Event, Note, hex};
 use crate::error::{Error, Result};
 use crate::store::{Change, Id, Kind, ReadRecords, RecordRow, Row, Store};
@@ -131,7 +131,7 @@ impl Token {
         chosen(cluster, member, member)?;
         match what {
             What::Whole if cluster == Cluster::Merge => self.merge_backup(access, from, unknown, watch),
-            // A running service may write audit entries while the backup is compared with the token.
+            // Another program may change the token while the backup is compared with it.
             What::Whole => (0..TRIES)
                 .find_map(|_| self.restore_over(access, from, terms, watch).transpose())
                 .unwrap_or_else(|| {
@@ -183,21 +183,23 @@ impl Token {
         let contents = self.looked_through(&store, path, secrets, watch, take)?;
         chosen(cluster, false, contents.counts.members > 0)?;
         let comparison = comparing.finish(contents.tip)?;
-        let (tip, objection) = (comparison.present, comparison.objection());
+        let objection = comparison.objection();
         let forced = objection.is_some();
         if let Some(why) = objection.filter(|_| !force) {
             return Err(Error::ActionProhibited.because(why));
         }
         let with_log = comparison.takes_backups_log();
         let note = note("whole", path, &contents.header, forced).by(Some(officer.person()));
-        let note = note.detail("over_sequence", tip.sequence).detail("over_hash", hex(&tip.hash));
+        let locked_since = LockedSince::read(&store, contents.header.sequence)?;
         let restored = self.write(&store, Durable::AsConfigured, |change| {
             still_good(change, officer)?;
             let member = change.member_id().is_some();
             chosen(cluster, member, member)?;
-            if change.tip() != tip {
+            let tip = change.tip();
+            if !comparison.holds_in(change)? {
                 return Ok(None);
             }
+            let note = note.detail("over_sequence", tip.sequence).detail("over_hash", hex(&tip.hash));
             let before = Before::read(change, &log)?;
             // This comes before the records are removed: a member's records would be destroyed in the whole cluster.
             change.disband()?;
@@ -207,6 +209,7 @@ impl Token {
             }
             let mut restored = put_all(change, (path, secrets), &contents, with_log, watch)?;
             restored.notices.untrusted = distrusted.apply(change)?;
+            locked_since.apply(change, |_| true)?;
             before.reapply(change, cluster, &mut restored)?;
             raise_logout_counters(change, &contents.logouts)?;
             change.enter(note)?;

@@ -2,10 +2,12 @@
 
 use super::active_versions::scopes;
 use super::contents::Reading;
+use crate::audit::Event;
 use crate::error::{Error, Result};
 use crate::object::Object;
 use crate::store::{BodyKey, Change, Id, Kind, ReadRecords, Row, Store};
 use crate::token::Role;
+use crate::token::audit::entries;
 use crate::token::cluster::history::distrusted;
 use crate::token::objects::trusted;
 use crate::token::records::client;
@@ -95,6 +97,42 @@ pub(super) fn keep_locked(change: &mut Change<'_>, locked: &[User]) -> Result<()
             )))
         }
         _ => Ok(()),
+    }
+}
+
+/// The crypto users whom an officer locked after the audit entry `sequence`, and did not unlock. A new password or a deletion
+/// may have ended the lock, but a backup of that time would bring the password back that the lock was about.
+pub(super) struct LockedSince(BTreeSet<Id>);
+
+impl LockedSince {
+    pub fn read(store: &Store, sequence: u64) -> Result<LockedSince> {
+        let mut users = BTreeSet::new();
+        entries(store, sequence + 1, &mut |_, entry| {
+            let Some(user) = entry.user.as_ref().and_then(|user| Id::named(user.id.as_bytes())) else {
+                return true;
+            };
+            // A lock after wrong passwords has no actor.
+            if entry.event == Event::Locked.name() && entry.actor.is_some() {
+                users.insert(user);
+            } else if entry.event == Event::Unlocked.name() {
+                users.remove(&user);
+            }
+            true
+        })?;
+        Ok(LockedSince(users))
+    }
+
+    /// Locks those of them again who were restored.
+    pub fn apply(&self, change: &mut Change<'_>, is_restored: impl Fn(Id) -> bool) -> Result<()> {
+        for id in self.0.iter().copied().filter(|id| is_restored(*id)) {
+            if let Some(mut user) =
+                change.user(id)?.filter(|user| user.role == Role::User && !user.is_barred())
+            {
+                user.bar();
+                user.save(change)?;
+            }
+        }
+        Ok(())
     }
 }
 

@@ -24,12 +24,13 @@ pub fn lines(notices: &Notices) -> Vec<String> {
     }
     if !dropped.is_empty() {
         lines.push(format!(
-            "Dropped, because the backup does not have them: {}. Only a later backup can decrypt what these encrypted.",
+            "Dropped, because the backup does not have them: {}. Only a later backup can bring them back, and decrypt what keys among them encrypted.",
             list(dropped)
         ));
     }
     for name in locked {
-        lines.push(format!("{name} stays locked until `strongroom user unlock {name}`."));
+        lines.push(format!("{name} stays locked. `strongroom user set-password {name}` replaces the backup's password, which may be the stolen one; \
+             `strongroom user unlock {name}` keeps it."));
     }
     if !untrusted.is_empty() {
         lines.push(format!("Trust that an officer withdrew stays withdrawn: {}.", list(untrusted)));
