@@ -135,6 +135,48 @@ fn an_idle_program_is_logged_out_for_good() {
 }
 
 #[test]
+fn a_restore_does_not_revive_the_password_of_a_user_who_was_locked_since() {
+    let site = Site::new();
+    let passphrase = site.file("passphrase", b"a-long-passphrase");
+    let backup = site.folder.path().join("backup").display().to_string();
+    site.run(&["backup", "create", "--out", &backup, "--passphrase-file", &passphrase]);
+    let restore = ["backup", "restore", &backup, "--force", "--passphrase-file", &passphrase];
+    for response in [&["user", "set-password", "user"][..], &["user", "delete", "user", "--destroy-objects"]]
+    {
+        for part in [&[][..], &["--only-user", "user"]] {
+            site.run(&["user", "lock", "user"]);
+            site.run(response);
+            assert_eq!(
+                site.run(&[&restore[..], part].concat())["locked"][0],
+                "user",
+                "{response:?} {part:?}"
+            );
+            has(&refusal(&site.config, &["key", "list"]), "is locked");
+            site.run(&["user", "unlock", "user"]);
+        }
+    }
+    assert_eq!(site.run(&restore)["locked"], serde_json::json!([]), "an officer accepted the password");
+}
+
+#[test]
+fn a_restore_succeeds_while_a_program_fills_the_audit_log() {
+    let site = Site::new();
+    site.run(&["key", "set-attribute", "site", "--name", "strongroom-audit-use", "--value", "true"]);
+    let passphrase = site.file("passphrase", b"a-long-passphrase");
+    let backup = site.folder.path().join("backup").display().to_string();
+    site.run(&["backup", "create", "--out", &backup, "--passphrase-file", &passphrase]);
+    let signer = Signer::new(&site.socket_client());
+    let mut restore =
+        strongroom(&site.config, &["backup", "restore", &backup, "--passphrase-file", &passphrase]);
+    let mut restore = restore.stdout(std::process::Stdio::null()).spawn().expect("strongroom");
+    while restore.try_wait().expect("its status").is_none() {
+        signer.sign();
+    }
+    assert!(restore.wait().expect("its status").success());
+    site.run(&["verify"]);
+}
+
+#[test]
 fn a_program_can_log_in_again_with_its_first_call_after_a_lock() {
     let site = Site::new();
     let configs = [site.config.clone(), site.socket_client(), site.enroll("web1", &["--users", "user"])];
@@ -166,6 +208,16 @@ fn a_stale_or_empty_pin_locks_nobody_and_leaves_few_entries() {
         assert_eq!(module.login(session, CKU_USER, PIN), Ok(()));
         assert_eq!(site.user("user")["failures"], 0);
     }
+    // A healthy program resets the count again and again.
+    let (module, before) =
+        (program(&site.socket_client()), site.audit("login-failed").len() + site.audit("login").len());
+    let session = module.session(RW).expect("a session");
+    for _ in 0..50 {
+        assert_eq!(module.login(session, CKU_USER, b"last-month"), Err(CKR_PIN_INCORRECT));
+        assert_eq!(module.login(session, CKU_USER, PIN), Ok(()));
+        assert_eq!(call!(module, C_Logout, session), CKR_OK);
+    }
+    assert!(site.audit("login-failed").len() + site.audit("login").len() < before + 12);
     // Each command is a new process, as the workers of a forking server are.
     let (stale, before) = (site.file("stale", b"last-year \n"), site.audit("login-failed").len());
     for _ in 0..8 {
@@ -253,6 +305,9 @@ fn the_audit_log_has_each_machines_login_at_once() {
     let refused = session.login_user(session.session(RW).expect("a session"), CKU_SO, b"so", SO_PIN);
     assert_eq!(refused, Err(CKR_ACTION_PROHIBITED));
     site.host.serve(&["logout", "user"]);
+    let socket = site.config.with_file_name(&site.host.address).display().to_string();
+    let typo = strongroom(&site.config, &["serve", "logout", "usre", "--socket", &socket]).output();
+    has(&String::from_utf8_lossy(&typo.expect("strongroom").stdout), "There is no user usre");
     site.host.kill();
 
     let summary = |entry: &Value| {

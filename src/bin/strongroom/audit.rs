@@ -353,8 +353,9 @@ fn shown(entry: &Entry, line: &[u8], json: bool) -> String {
         // Entries of earlier releases are stored unescaped.
         return escape_json(&String::from_utf8_lossy(line)).into_owned();
     }
-    let who =
-        |person: &Option<Person>| person.as_ref().map_or("-".to_owned(), |person| visible(&person.name));
+    // A caller chooses the name of a failed login, and a program its own. Neither may pass for further fields.
+    let word = |text: &str| visible(text).replace(' ', "\\u{20}").replace('=', "\\u{3d}");
+    let who = |person: &Option<Person>| person.as_ref().map_or("-".to_owned(), |person| word(&person.name));
     let process = &entry.process;
     let (program, place) = match &process.client {
         Some(client) => (client, process.program.clone()),
@@ -366,7 +367,7 @@ fn shown(entry: &Entry, line: &[u8], json: bool) -> String {
         entry.time,
         visible(&entry.event),
         who(&entry.actor),
-        visible(program),
+        visible(program).replace('=', "\\u{3d}"),
         visible(&place)
     );
     if entry.user.is_some() {

@@ -181,7 +181,7 @@ pub fn unreached(slot: &RemoteSlot, why: &Unreached) -> Failure {
             let next = match (Distrust::of(error), error.kind()) {
                 (Some(Distrust::UnknownHost), _) => {
                     "if it is new in the cluster, `strongroom enroll --update`; if its key was renewed, run the line that \
-                     `strongroom serve host-key` prints there; else look at who has this address."
+                     `serve host-key` prints on that host; else look at who has this address."
                 }
                 (Some(Distrust::NoToken), _) => "correct `service` and `service_slot` in the configuration.",
                 (Some(_), _) => "enrol it anew: `strongroom serve enroll` on one of the hosts.",

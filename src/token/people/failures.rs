@@ -28,8 +28,11 @@ pub(super) fn tag(kek: &Secret) -> FailureTag {
 pub(in crate::token) struct Source([u8; SOURCE_LENGTH]);
 
 impl Source {
-    /// PINs of the form `name:password` with a name that nobody has, which were tried as the default user's password.
-    pub const UNKNOWN_NAMES: Source = Source([0; SOURCE_LENGTH]);
+    /// This caller's PINs of the form `name:password` with a name that nobody has, which were tried as the default user's
+    /// password.
+    pub fn of_unknown_names() -> Source {
+        Source(Source::of_caller().map_or([0; SOURCE_LENGTH], |caller| caller.0.map(|byte| !byte)))
+    }
 
     /// The enrolled client or Unix account whose request this thread executes. `None` outside a service.
     pub fn of_caller() -> Option<Source> {
@@ -106,8 +109,11 @@ impl FailureCounter {
     }
 
     pub fn count(&self) -> u32 {
-        let local = self.local.as_ref().map(|(source, all)| all.count(*source, self.max_failures));
-        local.unwrap_or_default().max(self.user.failures)
+        self.count_of_source().max(self.user.failures)
+    }
+
+    pub fn count_of_source(&self) -> u32 {
+        self.local.as_ref().map_or(0, |(source, all)| all.count(*source, self.max_failures))
     }
 
     /// Whether further attempts are refused, because the user is locked or the source is shut out.

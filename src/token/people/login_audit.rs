@@ -23,6 +23,9 @@ const FIRST_REFUSALS: u64 = 3;
 /// How many kinds of refusal are told apart. Further ones share one count.
 const MAX_KINDS: usize = 1024;
 
+/// How many of the log's last entries a program compares with a refusal.
+const LAST_ENTRIES: u64 = 32;
+
 /// How a login was proved.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum Proof {
@@ -84,18 +87,23 @@ pub(super) fn refusal(user: Person, why: Error) -> Note {
     Note::of(Event::LoginFailed).user(user).detail("answer", why)
 }
 
-/// Whether the log ends with a recent entry that says the same, of the same program.
-fn repeats_last_entry(store: &Store, note: &Note) -> Result<bool> {
-    let lines = store.lines(store.log()?.tip.sequence, 1)?;
-    let Some(last) = lines.first().and_then(|(_, line)| Entry::parse(line.as_deref()?)) else {
-        return Ok(false);
-    };
-    let new = Entry::new(note.clone(), Tip::default(), SystemTime::now());
-    let age = humantime::parse_rfc3339(&last.time).ok().and_then(|time| time.elapsed().ok());
+/// Whether one of the log's last entries is recent and says the same, of the same program.
+fn is_in_log(store: &Store, note: &Note) -> Result<bool> {
     let content = |entry: Entry| {
         (entry.event, entry.user, entry.objects, entry.details, entry.process.program, entry.process.account)
     };
-    Ok(age.is_some_and(|age| age.as_secs() < REPEAT_INTERVAL) && content(last) == content(new))
+    let new = content(Entry::new(note.clone(), Tip::default(), SystemTime::now()));
+    let lines =
+        store.lines((store.log()?.tip.sequence + 1).saturating_sub(LAST_ENTRIES), LAST_ENTRIES as usize)?;
+    let is_recent = |entry: &Entry| {
+        let age = humantime::parse_rfc3339(&entry.time).ok().and_then(|time| time.elapsed().ok());
+        age.is_some_and(|age| age.as_secs() < REPEAT_INTERVAL)
+    };
+    let entries = lines.iter().rev().filter_map(|(_, line)| Entry::parse(line.as_deref()?));
+    // After an unlock or a new password, refusals are news again.
+    let resets = [Event::Unlocked, Event::PasswordReset, Event::PasswordChanged].map(Event::name);
+    let mut entries = entries.take_while(|entry| is_recent(entry) && !resets.contains(&&*entry.event));
+    Ok(entries.any(|entry| content(entry) == new))
 }
 
 impl Token {
@@ -159,7 +167,7 @@ impl Token {
         Ok(match admitted {
             None => None,
             // Each worker of a forking server counts by itself.
-            Some(0) if caller.is_none() && repeats_last_entry(&*self.store()?, &note)? => None,
+            Some(0) if caller.is_none() && is_in_log(&*self.store()?, &note)? => None,
             Some(0) => Some(note),
             Some(suppressed) => Some(note.detail("more", suppressed)),
         })

@@ -13,17 +13,25 @@ use crate::token::transaction::Durable;
 impl Token {
     /// Whether a PIN is the password of the slot's usual user. One such as `web:secret` may be that of a user `web` who
     /// was deleted or renamed, or whom this host does not know yet. Then a wrong one locks nobody: after `max_failures`,
-    /// only PINs with an unknown name are refused here, until an officer unlocks the user.
+    /// only this caller's PINs with an unknown name are refused, until an officer unlocks the user.
     pub(super) fn is_his(&self, store: &Store, user: &User, pin: &[u8]) -> Result<()> {
         let name = pin.iter().position(|byte| *byte == b':').map(|colon| &pin[..colon]);
         let name = name.and_then(|name| std::str::from_utf8(name).ok());
         let Some(name) = name.filter(|name| check_name(name).is_ok()) else { return Ok(()) };
-        let (source, max_failures) = (Some(Source::UNKNOWN_NAMES), self.config.max_failures);
+        let (source, max_failures) = (Some(Source::of_unknown_names()), self.config.max_failures);
         let counter = FailureCounter::new(store, user.clone(), source, max_failures)?;
         let mut new_failure = None;
-        if !counter.is_exhausted() {
+        if counter.count_of_source() < max_failures {
             let kek = self.try_password(store, user, pin)?.kek;
             if UserKeys::opens(&kek, &user.keys) {
+                if counter.count_of_source() > 0 && !store.read_only() {
+                    // A count that cannot be reset now must not keep the user out.
+                    let _ = self.write(store, Durable::OnDisk, |change| {
+                        let mut counter = FailureCounter::new(change, user.clone(), source, max_failures)?;
+                        counter.reset();
+                        counter.save_local(change)
+                    });
+                }
                 return Ok(());
             }
             new_failure = Some(failures::tag(&kek)).filter(|tag| !counter.has_counted(*tag));

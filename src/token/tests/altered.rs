@@ -167,10 +167,13 @@ fn a_pin_with_an_unknown_name_locks_nobody() {
     // user's own name before it, it always is.
     let user = login(&token, Role::User, "user");
     token.set_pin(access(&user), b"pw-user", b"user:horse:correct").unwrap();
-    for guess in 0..house.config.max_failures {
-        token.log_in(Role::User, None, b"horse:correct").unwrap();
-        assert!(token.log_in(Role::User, None, format!("horse:{guess}").as_bytes()).is_err());
+    let guess =
+        |number| assert!(token.log_in(Role::User, None, format!("horse:{number}").as_bytes()).is_err());
+    for _ in 0..2 {
+        (1..house.config.max_failures).for_each(guess);
+        token.log_in(Role::User, None, b"horse:correct").expect("it resets the count");
     }
+    (0..house.config.max_failures).for_each(guess);
     assert_eq!(token.log_in(Role::User, None, b"horse:correct").err(), Some(Error::PinIncorrect));
     token.log_in(Role::User, None, b"user:horse:correct").unwrap();
     let fresh = House::new();

@@ -58,12 +58,20 @@ impl Logout {
         let name = &self.name;
         let next = "Restart or reload those that do not log in again by themselves, such as web servers.";
         let sentence = match count {
-            0 => format!("No program at this service is logged in as {name}."),
+            0 if is_unknown(context, name) => format!("There is no user {name}, so nobody was logged out."),
+            0 => format!("{name} is logged out of all programs. None of them was at this service."),
             1 => format!("The login of {name} ended in 1 program.\n{next}"),
             _ => format!("The logins of {name} ended in {count} programs.\n{next}"),
         };
         Ok(Answer::done(sentence, json!({ "username": name, "logins": count })))
     }
+}
+
+/// Whether the configuration's tokens can be read here, and none has this user.
+fn is_unknown(context: &mut Context, name: &str) -> bool {
+    let (Ok(library), Ok(config)) = (context.library(), context.config()) else { return false };
+    let lacks = |id| library.token(id).and_then(|token| token.user(name)).is_ok_and(|user| user.is_none());
+    !config.slots.is_empty() && config.slots.iter().all(|slot| lacks(slot.id))
 }
 
 /// The socket of the service: the one that programs with this configuration use, or that a service with it has.
