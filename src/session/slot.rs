@@ -40,9 +40,11 @@ impl Slot {
     /// The login, unless it has ended. Checks the file for that, because the program may have been idle during a lock.
     pub fn valid_login(&self) -> Option<Arc<Login>> {
         let login = self.login.read().clone()?;
-        // A file that cannot be read now is reported by the next call that needs it.
-        let _ = self.token.ready();
-        Some(login).filter(|login| !login.ended())
+        if !self.token.is_fresh() {
+            // A file that cannot be read now is reported by the next call that needs it.
+            let _ = self.token.ready();
+        }
+        if login.ended() { None } else { Some(login) }
     }
 
     /// Ends the login and wipes what it opened.

@@ -236,7 +236,8 @@ impl Token {
         now_ms().saturating_sub(self.looked.load(Ordering::Relaxed))
     }
 
-    pub(in crate::token) fn is_fresh(&self) -> bool {
+    /// Whether this process checked the file for changes recently enough to begin an operation.
+    pub fn is_fresh(&self) -> bool {
         self.look_age() <= FRESH_TO_BEGIN_MS
     }
 

@@ -62,7 +62,9 @@ pub fn reconciled_term() -> Term {
 
 /// Whether a key that is about to be written gets [`reconciled_term`]. A key without restrictions of its own needs none.
 pub fn is_reconciled(change: &Change<'_>, header: &Header, object: &Object) -> Result<bool> {
-    let Some(series) = series(object, header.id).filter(|_| has_liftable(object)) else { return Ok(false) };
+    let Some(series) = has_liftable(object).then(|| series(object, header.id)).flatten() else {
+        return Ok(false);
+    };
     let said = Said::load(change, place(series))?;
     let is_stricter = said.is_some_and(|(_, said)| said.restrictions.is_exceeded_by(object, header.id.0));
     Ok(!is_stricter || change.has_term(header.id, header.owner, &reconciled_term())?)
