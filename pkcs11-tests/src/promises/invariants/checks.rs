@@ -14,7 +14,7 @@ pub enum Invariant {
     DataDecrypts,
     /// The certificate and the public key with the key's label or CKA_ID belong to the active version, also in a clone.
     CertificateMatches,
-    /// `--finish`, the import of its certificate and the deletion of the active version activate the pending version.
+    /// `--finish` and the import of its certificate activate the pending version.
     RotationFinishes,
     /// A version that `--retire-now` retired never signs or encrypts again, unless its owner resumes it.
     RetiredStaysRetired,

@@ -5,7 +5,7 @@ use super::find::{find_one, the_one};
 use super::refusal::refused_to;
 use super::rotate::Rotate;
 use super::state::{IN_USE, PENDING, read, shown, state, text};
-use super::versions::{Meant, Only, unless_older};
+use super::versions::{Meant, Only};
 use crate::ask;
 use crate::output::{Answer, Failure, Outcome};
 use cryptoki_sys::*;
@@ -70,8 +70,6 @@ pub enum Command {
         only: Only,
     },
     /// Delete a key of yours for good, with all its versions, out of the file and out of every process.
-    ///
-    /// Deleting the active version with --only activates a pending version, as `key rotate --finish` does.
     Delete {
         /// The key's label or its id.
         key: String,
@@ -255,15 +253,10 @@ fn delete(session: &Session, key: &str, meant: &Meant, with_public: bool, yes: b
     if !yes {
         confirm(&meant.named(key))?;
     }
-    let (destroyed, mut left): (Vec<_>, Vec<_>) =
+    let (destroyed, left): (Vec<_>, Vec<_>) =
         version_rows(session, meant.keys[0])?.into_iter().partition(|row| meant.keys.contains(&row.handle));
     let is_public = read(session, meant.keys[0], CKA_CLASS)? == Value::Ulong(CKO_PUBLIC_KEY);
     let keys = [&meant.keys[..], &halves].concat();
-    let activated =
-        activate_successor(session, &keys).map_err(|error| refused_to(session, keys[0], error, key))?;
-    for row in left.iter_mut().filter(|row| Some(row.handle) == activated) {
-        row.label = text(session, row.handle, CKA_LABEL)?;
-    }
     session.destroy(&*keys).map_err(|error| refused_to(session, meant.keys[0], error, key))?;
     let public = match halves.len() {
         0 => String::new(),
@@ -277,55 +270,22 @@ fn delete(session: &Session, key: &str, meant: &Meant, with_public: bool, yes: b
             answer = answer.and(format!("Destroyed version {version}: {} ({id}).", printable(label)));
         }
     }
-    if left.iter().any(|row| Some(row.handle) != activated) {
-        let names: Vec<_> =
-            left.iter().filter(|row| Some(row.handle) != activated).map(Version::name).collect();
+    if !left.is_empty() {
+        let names: Vec<_> = left.iter().map(Version::name).collect();
         answer =
             answer.and(format!("Its other versions stay as they are: {}.", printable(&names.join(", "))));
     }
-    let outcome = after_active_version(&destroyed, &left, activated).filter(|_| !is_public);
-    Ok(outcome.into_iter().fold(answer, Answer::and))
-}
-
-/// Finishes a pending rotation if the first of `doomed` is the active version and is deleted alone. Afterwards the pending
-/// version could no longer inherit the key's label and CKA_ID. Returns the version that became active.
-fn activate_successor(session: &Session, doomed: &[Handle]) -> Result<Option<Handle>, Error> {
-    let key = doomed[0];
-    let class = session.attributes(key, [CKA_CLASS])?;
-    if !matches!(class[..], [Ok(Value::Ulong(CKO_PRIVATE_KEY | CKO_SECRET_KEY))]) {
-        return Ok(None);
-    }
-    let successor = unless_older(session.successor(key), None)?;
-    if successor.is_none_or(|next| doomed.contains(&next)) || session.predecessor(key)?.is_some() {
-        return Ok(None);
-    }
-    // A deletion that is going to be refused must change nothing.
-    for object in doomed {
-        if session.attributes(*object, [CKA_DESTROYABLE])? == [Ok(Value::Bool(false))] {
-            return Ok(None);
-        }
-    }
-    Ok(Some(session.finish_rotation(key)?.key))
+    Ok(after_active_version(&destroyed, &left).filter(|_| !is_public).into_iter().fold(answer, Answer::and))
 }
 
 /// What becomes of a key whose active version was deleted alone.
-fn after_active_version(
-    destroyed: &[Version],
-    left: &[Version],
-    activated: Option<Handle>,
-) -> Option<String> {
-    if let Some(active) = left.iter().find(|row| Some(row.handle) == activated) {
-        return Some(format!(
-            "Version {} was pending and is active now: it has the key's label and CKA_ID.",
-            active.version
-        ));
-    }
+fn after_active_version(destroyed: &[Version], left: &[Version]) -> Option<String> {
     let deleted = destroyed.iter().find(|row| !row.is_retired)?;
     match left.iter().find(|row| !row.is_retired) {
         Some(active) if active.version <= deleted.version => None,
         Some(pending) => Some(format!(
-            "The pending version {} keeps its label and CKA_ID. It stands for the whole key now: deleting it without \
-                 --only deletes all versions.",
+            "The pending version is active now, but keeps its label {} and its CKA_ID. Deleting it without \
+             --only deletes all versions.",
             printable(pending.name())
         )),
         None => Some(format!(

@@ -27,7 +27,7 @@ pub struct Meant {
 }
 
 /// A service of before means one version, whatever it is asked.
-pub fn unless_older<T>(answer: Result<T, Error>, otherwise: T) -> Result<T, Error> {
+fn unless_older<T>(answer: Result<T, Error>, otherwise: T) -> Result<T, Error> {
     match answer {
         Err(Error::FunctionNotSupported) => Ok(otherwise),
         other => other,
