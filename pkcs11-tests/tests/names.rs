@@ -232,10 +232,10 @@ fn odd_passwords_work_or_are_refused_whole() {
         assert_eq!(module.login_user(session, CKU_USER, b"user", &present), Ok(()), "{shown:?}");
         check(call!(module, C_Logout, session)).expect("logout");
         if !fine {
-            // Such a password counts as a wrong one, and the next right one ends the count.
+            // Such a password counts as a wrong one unless it is empty, and the next right one ends the count.
             assert_eq!(login(&password), Err(CKR_PIN_INCORRECT), "{shown:?}");
             assert_eq!(module.login_user(session, CKU_USER, b"user", &password), Err(CKR_PIN_INCORRECT));
-            assert_ne!(at.flags() & CKF_USER_PIN_COUNT_LOW, 0, "{shown:?}");
+            assert_eq!(at.flags() & CKF_USER_PIN_COUNT_LOW == 0, password.is_empty(), "{shown:?}");
             assert_eq!(login(&present), Ok(()));
         }
         assert_eq!(at.flags() & CKF_USER_PIN_COUNT_LOW, 0);
@@ -266,7 +266,12 @@ fn odd_passwords_by_the_command() {
         assert_eq!(made.status.success(), fine, "{password:?}: {made:?}");
         if !fine {
             let said = String::from_utf8_lossy(&made.stderr).into_owned();
-            assert!(said.contains("A password has 4 to 255 bytes; nothing was changed."), "{said}");
+            let why = if password.is_empty() {
+                "is empty"
+            } else {
+                "A password has 4 to 255 bytes; nothing was changed."
+            };
+            assert!(said.contains(why), "{said}");
             assert!(!names(&at).contains(&name));
             continue;
         }

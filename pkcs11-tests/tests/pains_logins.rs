@@ -36,7 +36,8 @@ fn five_logins_pay_one_kdf() {
     assert!(pays(b"not-the-pin", Err(CKR_PIN_INCORRECT)));
     assert!(pays(PIN, Ok(())), "the first login pays");
     assert!((0..4).all(|_| !pays(PIN, Ok(()))), "four more do not");
-    assert!(pays(b"not-the-pin", Err(CKR_PIN_INCORRECT)), "a wrong PIN always pays");
+    assert!(pays(b"another-guess", Err(CKR_PIN_INCORRECT)), "each new guess pays");
+    assert!(!pays(b"not-the-pin", Err(CKR_PIN_INCORRECT)), "a stale PIN does not");
 }
 
 /// On tokens that wrongly report a keypad, clients pass NULL as the PIN. A token without a keypad must refuse that,

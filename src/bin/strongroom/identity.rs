@@ -119,8 +119,11 @@ fn role_of_environment() -> Result<Option<Role>, Failure> {
 pub fn of_file(path: &Path) -> Result<Secret, Failure> {
     let password = read_password(path)?;
     if password.is_empty() {
-        return Err(Failure::new(format!("{} is empty, so no password was tried.", path.display()))
-            .next("check that the file, or the secret behind it, holds the password."));
+        return Err(Failure::new(format!(
+            "{} is empty: no password was tried, and nothing was changed.",
+            path.display()
+        ))
+        .next("check that the file, or the secret behind it, holds the password."));
     }
     Ok(password)
 }
