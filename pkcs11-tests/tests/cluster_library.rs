@@ -142,27 +142,21 @@ fn a_caller_survives_a_broken_line() {
 
 /// The connection to etcd, the runtime's own descriptors and the lock file are among those that a daemon closes. It
 /// cannot reach etcd by itself afterwards, but its files stay intact, and an agent synchronises for it.
+///
+/// This program has no background thread. A connected one races with the program: see docs/token-files.md.
 #[test]
 fn a_program_that_reuses_all_descriptors_keeps_its_files() {
     let hosts = &mut *without_agent();
-    for (name, options) in [("caller", PATIENT_AND_ALONE), ("thread", PATIENT)] {
-        let mut daemon = program(&hosts.alone(B, options), "allowed");
-        made(&mut daemon, &format!("before-closing-{name}"));
-        if name == "thread" {
-            // Once this has arrived, the thread has nothing to do but wait.
-            hosts.pair(hosts.user(A), "for-the-daemon");
-            soon("it has arrived", || (daemon.ask("find for-the-daemon") == "1").then_some(()));
-        }
-        assert_ne!(daemon.number("reuse all"), 0);
-        soon("it has given up the lock", || hosts.keeper(B).is_none().then_some(()));
-        let refused = format!("{CKR_TOKEN_WRITE_PROTECTED}:");
-        assert!(daemon.ask("pair without-descriptors").starts_with(&refused), "{name}");
-        hosts.start_agent(B);
-        soon("the agent sends it", || daemon.ask("pair after-closing").starts_with("0:").then_some(()));
-        assert_eq!(daemon.ask("intact -"), "true", "{name}");
-        daemon.end();
-        hosts.kill_agent(B);
-    }
+    let mut daemon = program(&hosts.alone(B, PATIENT_AND_ALONE), "allowed");
+    made(&mut daemon, "before-closing");
+    assert_ne!(daemon.number("reuse all"), 0);
+    soon("it has given up the lock", || hosts.keeper(B).is_none().then_some(()));
+    assert!(daemon.ask("pair without-descriptors").starts_with(&format!("{CKR_TOKEN_WRITE_PROTECTED}:")));
+    hosts.start_agent(B);
+    soon("the agent sends it", || daemon.ask("pair after-closing").starts_with("0:").then_some(()));
+    assert_eq!(daemon.ask("intact -"), "true");
+    daemon.end();
+    hosts.kill_agent(B);
     nothing_is_lost(hosts);
 }
 
