@@ -133,12 +133,12 @@ impl Token {
         key.is_token() || self.index.read().is_copy(key)
     }
 
-    /// Counts a login or logout, which is recorded later.
-    pub(in crate::token) fn count_repeat(&self, login: &Login, logs_in: bool) {
+    /// Counts a logout, which is recorded later.
+    pub(in crate::token) fn record_logout(&self, login: &Login) {
         let same = self.store.read().as_ref().is_some_and(|store| store.token_id() == login.token);
         // A forked child may end its copy of a login that its parent still has.
         if same && login.process == std::process::id() {
-            self.repeats.write().count(login.user, login.person(), logs_in);
+            self.repeats.write().count(login.user, login.person(), false);
         }
     }
 

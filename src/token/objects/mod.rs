@@ -262,14 +262,14 @@ impl Token {
     /// Ends a login that came too late, although its password was right. The audit log records its end.
     pub fn end_unused(&self, login: &Login) {
         login.end();
-        self.count_repeat(login, false);
+        self.record_logout(login);
     }
 
     /// Forgets the keys of private objects in this process, and drops private session objects. `login` is the login
     /// that ends.
     pub fn log_out(&self, login: Option<Arc<Login>>) {
         if let Some(login) = login {
-            self.count_repeat(&login, false);
+            self.record_logout(&login);
         }
         let mut index = self.index_for_change();
         index.drop_sessions(|key| key.object().is_private());
