@@ -1,6 +1,6 @@
 //! `strongroom enroll`: makes this machine a client of a token on other hosts.
 
-use crate::context::{Context, unreached};
+use crate::context::{Context, Options, unreached};
 use crate::draft::Draft;
 use crate::output::{Answer, Failure, Outcome};
 use crate::system::{ADMINISTRATOR, usual_configuration};
@@ -36,10 +36,40 @@ pub struct Enroll {
     /// With --trust: even if no host answers with these keys now.
     #[arg(long, conflicts_with_all = ["line", "update"])]
     force: bool,
+    /// Use the machine's configuration, which services read, even if this account has its own: /etc/strongroom/config.toml, or
+    /// on Windows %ProgramData%\Strongroom\config.toml.
+    #[arg(long)]
+    machine: bool,
 }
 
 impl Run for Enroll {
     fn run(&self, context: &mut Context) -> Outcome {
+        if !self.machine {
+            return self.run_in(context);
+        }
+        if context.options.config.is_some() {
+            return Err(
+                Failure::usage("--machine and --config both name a configuration.").next("leave one out.")
+            );
+        }
+        let config = Some(machine_configuration()?);
+        self.run_in(&mut Context::new(Options { config, ..context.options.clone() }))
+    }
+}
+
+#[cfg(unix)]
+fn machine_configuration() -> Result<PathBuf, Failure> {
+    Ok("/etc/strongroom/config.toml".into())
+}
+
+#[cfg(windows)]
+fn machine_configuration() -> Result<PathBuf, Failure> {
+    strongroom_client::place::of_machine()
+        .ok_or_else(|| Failure::new("%ProgramData% is not set.").next("name the file with --config."))
+}
+
+impl Enroll {
+    fn run_in(&self, context: &mut Context) -> Outcome {
         if let Some(line) = &self.trust {
             return trust(context, line, self.force);
         }
