@@ -104,7 +104,7 @@ fn what_the_token_wraps_openssl_opens() {
     assert_eq!(receiver()["trusted"], true);
     vault.said(&wrap);
     let wrapped = vault.read("wrapped");
-    assert!(vault.refused(1, &wrap).contains("File exists"));
+    assert!(vault.refused(1, &wrap).contains("exists already"));
     std::fs::remove_file(vault.path("wrapped")).expect("remove");
     vault.write("first", &wrapped[..384]);
     vault.write("second", &wrapped[384..]);

@@ -2,6 +2,7 @@
 //! token's file can verify the log, and anyone at all can verify an export.
 
 use crate::context::{self, Context, unusable};
+use crate::draft::{Contents, create_new};
 use crate::output::{Answer, Failure, Outcome, check_written, notice, print, tell};
 use crate::{Run, pem};
 use clap::builder::PossibleValue;
@@ -10,7 +11,6 @@ use serde_json::json;
 use std::collections::{BTreeSet, VecDeque};
 use std::fs::File;
 use std::io::{BufReader, BufWriter, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 use strongroom::audit::chain::{Findings, check_export};
@@ -274,8 +274,8 @@ fn export(token: &Token, access: Access<'_>, from: u64, output: Option<&Path>) -
     }
     let (place, mut out): (String, Box<dyn Write>) = match output {
         Some(path) => {
-            let file = File::options().write(true).create_new(true).mode(0o600).open(path);
-            let file = file.map_err(|e| Failure::new(format!("{}: {e}.", path.display())))?;
+            // Only officers may read the audit log.
+            let file = create_new(path, Contents::Secret)?;
             (name(path), Box::new(BufWriter::new(file)))
         }
         None => ("standard output".into(), Box::new(BufWriter::new(std::io::stdout()))),

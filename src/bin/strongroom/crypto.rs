@@ -11,6 +11,7 @@ mod versions;
 
 use crate::Run;
 use crate::context::Context;
+use crate::draft::Contents;
 use crate::mechanism::named;
 use crate::output::{Answer, Failure, Outcome, reasons};
 use crate::parameters::Parameters;
@@ -158,7 +159,7 @@ impl Work {
         let usage = self.usage(context, Purpose::Encrypt)?;
         let mechanism = usage.0.mechanism;
         let task = self.task(context, Purpose::Encrypt, usage)?;
-        let mut sink = Sink::new(self.out.as_deref(), true, context.options.json)?;
+        let mut sink = Sink::new(self.out.as_deref(), Contents::Public, context.options.json)?;
         task.run(context, &mut |part| sink.write(part))?;
         sink.answer("ciphertext", self.fields(mechanism, "ciphertext"), "")
     }
@@ -167,7 +168,7 @@ impl Work {
         let usage = self.usage(context, Purpose::Decrypt)?;
         let mechanism = usage.0.mechanism;
         let task = self.task(context, Purpose::Decrypt, usage)?;
-        let mut sink = Sink::new(self.out.as_deref(), false, context.options.json)?;
+        let mut sink = Sink::new(self.out.as_deref(), Contents::Secret, context.options.json)?;
         let version = task.open(context, &mut |part| sink.write(part))?;
         let mut told = self.fields(mechanism, "plaintext");
         if let Some(version) = version {
@@ -190,7 +191,7 @@ impl Work {
             ),
             (Format::Raw, false) => (raw, ""),
         };
-        let mut sink = Sink::new(self.out.as_deref(), true, context.options.json)?;
+        let mut sink = Sink::new(self.out.as_deref(), Contents::Public, context.options.json)?;
         sink.write(&result)?;
         sink.answer("signature", self.fields(mechanism, "signature"), remark)
     }

@@ -3,13 +3,12 @@
 
 use crate::Run;
 use crate::context::Context;
+use crate::draft::{Contents, write_new};
 use crate::identity::{ask, ask_new, of_file, variable};
 use crate::output::{Answer, Failure, Outcome};
 use serde_json::json;
 use std::fs;
-use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use strongroom::crypto::Secret;
 use strongroom::token::backup::{Recipient, RecoveryKey, SHORTEST_PASSPHRASE, Secrets, new_recovery_key};
 
@@ -111,8 +110,9 @@ impl Run for RecoveryKeys {
     fn run(&self, _: &mut Context) -> Outcome {
         let RecoveryKeys::Generate { out } = self;
         let (public, private) = new_recovery_key()?;
-        write(out, public, &private)
-            .map_err(|e| Failure::new(format!("{}: {e}; no key was made.", out.display())))?;
+        let comment = format!("# Strongroom recovery key. It opens the backups made for\n# {public}\n");
+        let text = Secret::from([comment.as_bytes(), &private[..], b"\n"].concat());
+        write_new(out, Contents::Secret, &text).map_err(|failure| failure.because("No key was made."))?;
         let data = json!({ "file": out, "public_key": public.to_string() });
         Ok(Answer::done(
             format!(
@@ -123,12 +123,4 @@ impl Run for RecoveryKeys {
             data,
         ))
     }
-}
-
-fn write(path: &Path, public: RecoveryKey, private: &Secret) -> std::io::Result<()> {
-    let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
-    writeln!(file, "# Strongroom recovery key. It opens the backups made for\n# {public}")?;
-    file.write_all(private)?;
-    file.write_all(b"\n")?;
-    file.sync_all()
 }

@@ -1,11 +1,11 @@
 //! Where the result of an operation goes: into the file of --out, or to standard output, as it comes if it is long.
 
-use crate::draft::Draft;
+use crate::draft::{Contents, Draft, unwritable};
 use crate::output::{self, Answer, Failure, Outcome};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value as Json, json};
-use std::io::{self, Write};
+use std::io::Write;
 use std::path::Path;
 
 /// How much of a result waits for the end of its operation.
@@ -19,19 +19,24 @@ pub struct Sink<'a> {
     as_text: bool,
     /// Programs get the result whole, in JSON.
     as_json: bool,
+    /// The file exists, and its contents are lost.
+    replaces: bool,
     length: u64,
 }
 
-fn unwritable(path: &Path, error: &io::Error) -> Failure {
-    Failure::new(format!("{}: {error}.", path.display())).next("name a file you can write.")
-}
-
 impl<'a> Sink<'a> {
-    pub fn new(out: Option<&'a Path>, as_text: bool, as_json: bool) -> Result<Sink<'a>, Failure> {
-        let open =
-            |path| Draft::new(path).map(|draft| (path, draft)).map_err(|error| unwritable(path, &error));
+    pub fn new(out: Option<&'a Path>, contents: Contents, as_json: bool) -> Result<Sink<'a>, Failure> {
+        let open = |path| match Draft::with_contents(path, contents) {
+            Ok(draft) => Ok((path, draft)),
+            Err(error) => Err(unwritable(path, &error)),
+        };
+        // Plaintexts are printed as they are, signatures and ciphertexts in base64.
+        let as_text = matches!(contents, Contents::Public);
+        // An empty file is what `mktemp` leaves: nothing is lost with it.
+        let before = out.and_then(|path| path.metadata().ok());
+        let replaces = before.is_some_and(|before| before.is_file() && before.len() > 0);
         let file = out.map(open).transpose()?;
-        Ok(Sink { file, kept: Vec::new(), as_text, as_json, length: 0 })
+        Ok(Sink { file, kept: Vec::new(), as_text, as_json, replaces, length: 0 })
     }
 
     pub fn write(&mut self, part: &[u8]) -> Result<(), Failure> {
@@ -58,7 +63,11 @@ impl<'a> Sink<'a> {
             file.keep().map_err(|error| unwritable(path, &error))?;
             let path = path.display().to_string();
             let sentence = format!("The {name} is in {path}{remark}.");
-            return Ok(Answer::done(sentence, json!({ "file": path, "bytes": many })));
+            let answer = Answer::done(sentence, json!({ "file": path, "bytes": many }));
+            return Ok(match self.replaces {
+                true => answer.and("The existing file was overwritten.").with("overwritten", true.into()),
+                false => answer,
+            });
         }
         if self.as_json {
             told[name] = STANDARD.encode(&self.kept).into();

@@ -5,7 +5,7 @@ use super::find::text;
 use super::generate::{fresh_id, pair, template};
 use super::import::read::{self, Encoding, Item, Kind};
 use super::method::{Hashes, Method};
-use super::result::written;
+use super::result::write_wrapped_key;
 use super::state::day;
 use super::{attributes, describe};
 use crate::Run;
@@ -143,6 +143,6 @@ impl Run for WrapFor {
         let wrap = Method::RsaAes.row()?.wrap.ok_or_else(|| Failure::new("It cannot be wrapped."))?;
         let params = Method::RsaAes.params(self.hashes.hash, self.hashes.mgf);
         let wrapped = wrap(&transport, params, &payload)?.to_vec();
-        written("wrapped key", self.path.as_deref(), wrapped, |wrapped| json!({ "wrapped": hex(wrapped) }))
+        write_wrapped_key(self.path.as_deref(), wrapped, |wrapped| json!({ "wrapped": hex(wrapped) }))
     }
 }

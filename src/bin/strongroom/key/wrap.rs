@@ -4,7 +4,7 @@ use super::find::find_one;
 use super::import::place::Placing;
 use super::import::wrapped::{KeyTypeClass, Wrapped};
 use super::method::{Hashes, Method, not_allowed};
-use super::result::written;
+use super::result::write_wrapped_key;
 use super::state::read;
 use crate::Run;
 use crate::context::Context;
@@ -74,7 +74,7 @@ impl Run for Wrap {
         let wrapped = session
             .wrap_key(self.method.row()?, params, wrapping, key)
             .map_err(|error| not_allowed(error, &self.wrapping, &self.payload, "wrap"))?;
-        written("wrapped key", self.path.as_deref(), wrapped, |wrapped| {
+        write_wrapped_key(self.path.as_deref(), wrapped, |wrapped| {
             let wrapped = hex(wrapped);
             json!({ "payload": self.payload, "wrapping": self.wrapping, "wrapped": wrapped })
         })

@@ -1,12 +1,10 @@
 //! Credentials by which KMS signs its requests, and the file in which it gets them.
 
+use crate::draft::{Contents, write_new};
 use crate::output::Failure;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::json;
-use std::fs::OpenOptions;
-use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use strongroom::crypto::{Secret, random};
 use strongroom::error::Result;
@@ -41,11 +39,6 @@ impl Credentials {
             })
             .to_string(),
         );
-        let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
-        file.and_then(|mut file| file.write_all(text.as_bytes()).and_then(|()| file.sync_all())).map_err(
-            |error| {
-                Failure::new(format!("{}: {error}.", path.display())).next("name another file with --out.")
-            },
-        )
+        write_new(path, Contents::Secret, text.as_bytes())
     }
 }
