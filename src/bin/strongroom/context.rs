@@ -7,6 +7,7 @@ mod near;
 pub use near::{Person, unusable};
 
 use crate::identity::{self, Identity};
+use crate::ignored;
 use crate::output::Failure;
 use std::io::ErrorKind;
 use std::path::PathBuf;
@@ -44,6 +45,8 @@ pub struct Context {
     pub options: Options,
     pub interactive: bool,
     config: Option<Config>,
+    /// The --durability that `config` is read with. It is fixed from then on, also in the interactive mode.
+    durability: Option<String>,
     near: near::Near,
     /// The sessions that were opened, by the numbers of their slots. Each has a login of its own.
     sessions: Vec<(u64, Rc<Session>)>,
@@ -63,6 +66,7 @@ pub struct LoggedIn {
 impl Context {
     pub fn new(options: Options) -> Context {
         Context {
+            durability: options.durability.clone(),
             options,
             interactive: false,
             config: None,
@@ -83,8 +87,9 @@ impl Context {
                     "correct it, or name another with --config; `strongroom doctor` says which is read.",
                 )
             })?;
+            self.durability = self.options.durability.clone().or(self.durability.take());
             for cluster in config.slots.iter_mut().filter_map(|slot| slot.cluster.as_mut()) {
-                match self.options.durability.as_deref() {
+                match self.durability.as_deref() {
                     Some("local") => cluster.durability = Durability::Local,
                     Some(_) => cluster.durability = Durability::Quorum,
                     None => {}
@@ -93,6 +98,22 @@ impl Context {
             self.config = Some(config);
         }
         self.config.as_ref().ok_or_else(|| Error::GeneralError.into())
+    }
+
+    /// Notes a --durability that the command could not honour.
+    pub fn check_durability(&self) {
+        let (Some(wanted), Some(config)) = (&self.options.durability, &self.config) else { return };
+        let is_clustered =
+            config.slots.iter().any(|slot| slot.id == self.slot_id() && slot.cluster.is_some());
+        let (is_used, reason) = match is_clustered {
+            true => {
+                (self.durability.as_ref() == Some(wanted), "it is chosen when the interactive mode starts")
+            }
+            false => {
+                (wanted == "local", "this slot has no [slot.cluster], so changes are stored on one host only")
+            }
+        };
+        ignored::unless(is_used, "--durability", reason);
     }
 
     /// The number of the slot that --slot names, or 0.
@@ -146,7 +167,34 @@ impl Context {
 
     /// Logs in the user whom the options name, who has to be of the role that is needed.
     pub fn log_in(&mut self, needed: Option<Role>) -> Result<LoggedIn, Failure> {
-        identity::log_in(self, needed, false)
+        self.log_in_with(needed, false)
+    }
+
+    /// Logs in, and notes the options that the login overrode. With `new_password`, --password-file and --password-fd hold
+    /// the password that the command gives to another user.
+    fn log_in_with(&mut self, needed: Option<Role>, new_password: bool) -> Result<LoggedIn, Failure> {
+        let login = identity::log_in(self, needed, new_password)?;
+        let User { name, role } = &login.user;
+        // `user create --role` is another option, so the command line cannot tell whether this one was given.
+        if self.options.identity.role.is_some_and(|given| Role::from(given) != *role) {
+            ignored::unless(
+                false,
+                "--role",
+                &format!("{name} runs this command, and is {}", identity::noun(*role)),
+            );
+        }
+        let is_from_pin = identity::pin_of("STRONGROOM_PIN").is_some_and(|(pin_name, password)| {
+            pin_name.is_none_or(|pin_name| pin_name == *name) && login.password == Some(password)
+        });
+        for (option, is_for_login) in [
+            ("--password-file", !new_password),
+            ("--password-fd", !new_password),
+            ("--officer-password-file", *role == Role::Officer),
+            ("--officer-password-fd", *role == Role::Officer),
+        ] {
+            ignored::unless(!(is_from_pin && is_for_login), option, "STRONGROOM_PIN takes precedence");
+        }
+        Ok(login)
     }
 
     /// Finds what everybody may see. Somebody logs in if their password is at hand, or if nobody else sees it.

@@ -40,6 +40,7 @@ mod explain;
 mod generate;
 mod hosts;
 mod identity;
+mod ignored;
 #[cfg(unix)]
 mod init;
 #[cfg(unix)]
@@ -84,6 +85,7 @@ mod wording;
 
 use clap::{CommandFactory, FromArgMatches, Parser};
 use context::{Context, Options};
+use ignored::CommandLine;
 use output::Outcome;
 use std::ffi::OsString;
 use std::mem::ManuallyDrop;
@@ -101,31 +103,40 @@ pub struct Arguments {
     options: Options,
     #[command(subcommand)]
     command: Command,
-    /// The command's full name without aliases, such as `key suspend`.
     #[arg(skip)]
-    command_name: String,
+    line: CommandLine,
 }
 
 impl Arguments {
     /// Parses a command line that begins with the program's name.
     fn from_words(
         description: &mut clap::Command,
-        words: impl IntoIterator<Item = impl Into<OsString> + Clone>,
+        words: impl IntoIterator<Item = impl Into<OsString>>,
     ) -> Result<Arguments, clap::Error> {
-        let parsed = description.try_get_matches_from_mut(words).and_then(|mut matches| {
-            let levels = std::iter::successors(matches.subcommand(), |(_, below)| below.subcommand());
-            let command_name = levels.map(|(name, _)| name).collect::<Vec<_>>().join(" ");
-            Ok(Arguments { command_name, ..Arguments::from_arg_matches_mut(&mut matches)? })
+        let mut words: Vec<OsString> = words.into_iter().map(Into::into).collect();
+        let parsed = description.try_get_matches_from_mut(&words).and_then(|mut matches| {
+            let line = CommandLine::new(description, &matches);
+            if !line.misplaced.is_empty() {
+                // `key import --label a pem FILE` means `key import pem FILE --label a`.
+                let end = words.iter().position(|word| word == "--").unwrap_or(words.len());
+                words.splice(end..end, line.misplaced.iter().cloned());
+                matches = description.try_get_matches_from_mut(&words)?;
+            }
+            Ok(Arguments { line, ..Arguments::from_arg_matches_mut(&mut matches)? })
         });
         parsed.map_err(|error| error.format(description))
     }
 
     /// Runs the command, and adds the warnings that several commands share.
     fn execute(&self, context: &mut Context) -> Outcome {
-        let answer = self.command.run(context)?;
+        ignored::begin(&self.line);
+        let outcome = self.command.run(context);
+        context.check_durability();
+        ignored::report();
         #[cfg(unix)]
-        let answer = members::versions::warn_after(&self.command_name, context, answer);
-        Ok(answer)
+        let outcome =
+            outcome.map(|answer| members::versions::warn_after(&self.line.command, context, answer));
+        outcome
     }
 }
 

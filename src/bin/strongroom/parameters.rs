@@ -1,6 +1,7 @@
 //! Builds a mechanism's parameters from options, in the form that the mechanism's row in the table asks for.
 
 use crate::crypto::Source;
+use crate::ignored;
 use crate::output::Failure;
 use strongroom::audit::from_hex;
 use strongroom::crypto::{Hash, random};
@@ -101,6 +102,7 @@ impl Parameters {
         data: &mut Source,
         token_ivs: bool,
     ) -> Result<Started, Failure> {
+        self.note_ignored(mechanism);
         let needed = iv_length(mechanism.params);
         let mut fresh_iv = Vec::new();
         let iv = match (&self.iv, purpose) {
@@ -130,6 +132,32 @@ impl Parameters {
         let length = data.length().map_or(usize::MAX, |length| length as usize);
         let length = if purpose == Purpose::Decrypt { length.saturating_sub(CCM_TAG) } else { length };
         Ok(Started { params: self.params(mechanism, iv, length)?, fresh_iv })
+    }
+
+    /// Notes the options for which the mechanism has no parameter.
+    fn note_ignored(&self, mechanism: &Mechanism) {
+        let (name, shape) = (mechanism.name, mechanism.params);
+        let has_context = matches!(shape, Shape::SignContext | Shape::HashSignContext);
+        let takes_hash = matches!(shape, Shape::Pss | Shape::Oaep | Shape::HashSignContext);
+        for (option, is_used, lack) in [
+            ("--iv", iv_length(shape) > 0 || matches!(shape, Shape::OptionalIv(_)), "takes no IV"),
+            (
+                "--aad",
+                matches!(shape, Shape::Gcm | Shape::Ccm | Shape::ChaCha20Poly1305),
+                "authenticates no additional data",
+            ),
+            (
+                "--hash",
+                hash_of(mechanism).map_or(takes_hash, |named| named == self.hash),
+                "has no choice of hash; --mechanism selects another algorithm",
+            ),
+            ("--salt-length", shape == Shape::Pss, "has no salt"),
+            ("--mac-length", shape == Shape::MacLength, "has a result of fixed length"),
+            ("--context", has_context, "is used without a context here"),
+            ("--deterministic", has_context, "has no choice between deterministic and randomized signing"),
+        ] {
+            ignored::unless(is_used, option, &format!("{name} {lack}"));
+        }
     }
 
     fn params(&self, mechanism: &Mechanism, iv: Vec<u8>, data_length: usize) -> Result<Params, Failure> {

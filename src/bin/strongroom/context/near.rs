@@ -2,7 +2,7 @@
 
 use super::{Context, LoggedIn};
 use crate::closed;
-use crate::identity::{self, Held};
+use crate::identity::Held;
 use crate::login::terminal;
 use crate::output::Failure;
 use std::rc::Rc;
@@ -143,7 +143,7 @@ impl Context {
     /// Logs in at a token of this process.
     fn person(&mut self, needed: Option<Role>, new_password: bool) -> Result<Person, Failure> {
         let id = self.slot()?.id;
-        let LoggedIn { session, password, .. } = identity::log_in(self, needed, new_password)?;
+        let LoggedIn { session, password, .. } = self.log_in_with(needed, new_password)?;
         let login = self.library()?.logged_in(id)?.ok_or(Error::UserNotLoggedIn)?;
         Ok(Person { login, session: session.handle()?, password })
     }
