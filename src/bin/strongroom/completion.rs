@@ -1,4 +1,4 @@
-//! Tab in a shell: commands and options, and the names of keys, certificates and users.
+//! Tab in a shell: commands and options, key types, and the names of keys, certificates and users.
 //!
 //! It never asks for a password, and waits no longer than [`PATIENCE`]. Without a login it shows what everybody may see.
 //! It logs in only with the login of this terminal, or with a password of the environment that was not wrong before: so
@@ -54,9 +54,34 @@ enum Named {
     Key,
     Certificate,
     User,
+    KeyType,
 }
 
-/// The kind of name that an argument of a command takes, if the token has such names.
+/// What Tab offers for `key create --type`.
+const KEY_TYPES: [&str; 20] = [
+    "AES-128",
+    "AES-192",
+    "AES-256",
+    "Ed25519",
+    "Ed448",
+    "HMAC",
+    "ML-DSA-44",
+    "ML-DSA-65",
+    "ML-DSA-87",
+    "ML-KEM-512",
+    "ML-KEM-768",
+    "ML-KEM-1024",
+    "P-256",
+    "P-384",
+    "P-521",
+    "RSA-2048",
+    "RSA-3072",
+    "RSA-4096",
+    "secp256k1",
+    "X25519",
+];
+
+/// The kind of name that an argument of a command takes, unless clap knows its values itself.
 fn named(group: &str, argument: &Arg) -> Option<Named> {
     let is_text = argument.get_value_parser().type_id() == ValueParser::string().type_id();
     let value = argument.get_value_names().and_then(|names| names.first()).map(ToString::to_string);
@@ -65,6 +90,7 @@ fn named(group: &str, argument: &Arg) -> Option<Named> {
             Some(Named::User)
         }
         ("name" | "who", "user" | "reset" | "login" | "serve", _) if is_text => Some(Named::User),
+        (_, "key", Some("TYPE")) => Some(Named::KeyType),
         ("certificate", "certificate", _) => Some(Named::Certificate),
         (_, _, Some("KEY")) | ("key", ..) if is_text => Some(Named::Key),
         _ => None,
@@ -89,6 +115,9 @@ fn with_names(command: Command, group: &str) -> Command {
 }
 
 fn candidates(kind: Named) -> Vec<CompletionCandidate> {
+    if matches!(kind, Named::KeyType) {
+        return KEY_TYPES.map(CompletionCandidate::new).into();
+    }
     identity::ask_nobody();
     let (done, found) = channel();
     // One that waits for a locked file or a silent service ends with the process.
