@@ -23,7 +23,7 @@ use crate::Run;
 use crate::context::{Context, Person};
 use crate::key::find::text;
 use crate::key::key_stores::Settings;
-use crate::key::state;
+use crate::key::{names, state};
 use crate::output::{Answer, Failure, Outcome};
 use cryptoki_sys::*;
 use serde::Serialize;
@@ -246,7 +246,12 @@ fn misfit(view: &View, key: Handle, name: &str) -> Result<Option<(&'static str, 
     if let Some(reason) = reason {
         return Ok(Some((reason, "leave out --key, and a new one is made.".into())));
     }
-    let dates = || format!("`strongroom key set-validity {name}` changes its dates.");
+    let dates = || {
+        format!(
+            "`strongroom key set-validity {} --from DATE --until DATE` changes its dates.",
+            names::argument(name)
+        )
+    };
     Ok(match state::state_of(&attributes(&state::STATE)?, state::day(0)) {
         "suspended" => Some(("it is suspended", state::suspension_advice(name))),
         "not yet valid" => Some(("it is not valid yet", dates())),

@@ -55,7 +55,7 @@ impl From<&'static Mechanism> for Row {
 }
 
 /// The words for key types in `key list --filter` and `key info`.
-pub const KEY_TYPES: [(&str, u64); 31] = [
+const KEY_TYPES: [(&str, u64); 31] = [
     ("rsa", CKK_RSA),
     ("ec", CKK_EC),
     ("ed25519", CKK_EC_EDWARDS),
@@ -98,11 +98,18 @@ pub fn key_types(number: u64) -> impl DoubleEndedIterator<Item = &'static str> {
     words.map(|(word, _)| *word)
 }
 
-/// The mechanism with this name: `CKM_SHA256`, `sha256`, `rsa-pkcs-pss`.
+/// The key type that one of the words of [`key_types`] names, in either case.
+pub fn key_type(word: &str) -> Option<u64> {
+    let found = KEY_TYPES.iter().chain(&LARGER).find(|(known, _)| known.eq_ignore_ascii_case(word));
+    found.map(|(_, number)| *number)
+}
+
+/// The mechanism with this name or number: `CKM_SHA256`, `sha256`, `rsa-pkcs-pss`, `0x250`.
 pub fn named(name: &str) -> Result<&'static Mechanism, Failure> {
     let plain =
         |name: &str| name.to_ascii_lowercase().replace('-', "_").trim_start_matches("ckm_").to_owned();
-    let found = all().find(|row| plain(row.name) == plain(name));
+    let number = name.strip_prefix("0x").and_then(|digits| u64::from_str_radix(digits, 16).ok());
+    let found = all().find(|row| plain(row.name) == plain(name) || Some(row.id) == number);
     found.ok_or_else(|| {
         Failure::new(format!("There is no mechanism {name}.")).next("`strongroom mechanism list` shows them.")
     })

@@ -1,15 +1,17 @@
 //! Attributes in words: `NAME=VALUE` as in CloudHSM's command, `key set-attribute`, and filters.
 
 use super::find::{CLASSES, called, find_one, tell_namesakes};
+use super::names;
 use super::versions::Only;
 use crate::Run;
 use crate::context::{Context, LoggedIn};
-use crate::mechanism::{KEY_TYPES, named as mechanism};
-use crate::output::{Answer, Failure, Outcome};
+use crate::mechanism::{key_type, named as mechanism};
+use crate::output::{Answer, Failure, Outcome, notice};
 use crate::parameters::hex;
 use cryptoki_sys::*;
 use serde_json::json;
 use strongroom::audit;
+use strongroom::crypto::{Curve, der};
 use strongroom::error::Error;
 use strongroom::mechanism::all;
 use strongroom::object::attribute::{AttributeType, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_SHARED_WITH, KNOWN};
@@ -18,6 +20,9 @@ use strongroom::object::{Shape, Value};
 use strongroom::service::command::Session;
 use strongroom::store::Id;
 use strongroom::token::Role;
+
+/// The DER tag (X.680 §8.6).
+const PRINTABLE_STRING: u8 = 0x13;
 
 /// An attribute and its wanted value.
 pub type Assignment = (AttributeType, Value);
@@ -46,10 +51,15 @@ pub fn class(text: &str) -> Result<u64, String> {
     found.map(|(_, class)| *class).ok_or_else(|| "a class is private, secret or public".into())
 }
 
-/// The attribute with this name: `label`, `wrap-with-trusted`, `CKA_END_DATE`.
+/// The attribute with this name: `label`, `wrap-with-trusted`, `CKA_END_DATE`, or a field of `key info`.
 fn named(name: &str) -> Result<(AttributeType, Shape), String> {
-    let plain = name.to_ascii_uppercase().replace('-', "_");
-    let plain = plain.trim_start_matches("CKA_");
+    let plain = name.to_ascii_uppercase().replace(['-', ' '], "_");
+    let plain = match plain.trim_start_matches("CKA_") {
+        "KEY_ID" => "ID",
+        "TYPE" => "KEY_TYPE",
+        "OWNER" => "STRONGROOM_OWNER",
+        plain => plain,
+    };
     let found = KNOWN.iter().find(|(_, known, _)| known.trim_start_matches("CKA_") == plain);
     found.map(|(kind, _, shape)| (*kind, *shape)).ok_or_else(|| format!("there is no attribute {name}"))
 }
@@ -76,10 +86,9 @@ fn date(text: &str) -> Option<Value> {
 }
 
 fn number(kind: AttributeType, text: &str) -> Option<u64> {
-    let word = || KEY_TYPES.iter().find(|(name, _)| *name == text).map(|(_, number)| *number);
     match kind {
         CKA_CLASS => class(text).ok(),
-        CKA_KEY_TYPE => word(),
+        CKA_KEY_TYPE => key_type(text),
         _ => text.parse().ok(),
     }
 }
@@ -97,8 +106,8 @@ pub fn parse(name: &str, text: &str) -> Result<Assignment, String> {
             None => Value::Bytes(text.as_bytes().to_vec()),
         },
         Shape::Mechanisms => {
-            let found =
-                text.split(',').filter(|word| !word.is_empty()).map(|word| Some(mechanism(word).ok()?.id));
+            let words = text.split(',').map(str::trim).filter(|word| !word.is_empty());
+            let found = words.map(|word| Some(mechanism(word).ok()?.id));
             Value::Mechanisms(found.collect::<Option<_>>().ok_or_else(|| wrong("mechanisms, with commas"))?)
         }
         Shape::Secret => return Err(format!("{name} is key material: `strongroom key import` brings it")),
@@ -124,8 +133,48 @@ pub fn assignment(text: &str) -> Result<Assignment, String> {
 pub fn filter(text: &str) -> Result<Assignment, String> {
     match text.strip_prefix("key-reference=") {
         Some(id) => Ok((CKA_UNIQUE_ID, Value::Bytes(id.as_bytes().to_vec()))),
-        None => pair(text.strip_prefix("attr.").ok_or("a filter is attr.NAME=VALUE or key-reference=ID")?),
+        None => {
+            let term = text.strip_prefix("attr.").ok_or("a filter is attr.NAME=VALUE or key-reference=ID")?;
+            pair(term).or_else(|error| curve_term(term).ok_or(error))
+        }
     }
+}
+
+/// The filter `curve=NAME` or `key-type=NAME`, for a curve as `key info` names it.
+fn curve_term(term: &str) -> Option<Assignment> {
+    let (name, value) = term.split_once('=')?;
+    let names_curve = name == "curve" || named(name).is_ok_and(|(kind, _)| kind == CKA_KEY_TYPE);
+    // CKA_EC_PARAMS may hold a curve's name as a PrintableString, so the library knows these names.
+    let curve = Curve::from_params(&der::element(PRINTABLE_STRING, &[value.as_bytes()]));
+    curve.filter(|_| names_curve).map(|curve| (CKA_EC_PARAMS, Value::Bytes(curve.oid_der().to_vec())))
+}
+
+/// The bytes that a text stands for, if it is hex without `0x` for an attribute that commands print that way.
+fn bare_hex((kind, value): &Assignment) -> Option<Vec<u8>> {
+    let text = std::str::from_utf8(value.bytes()?).ok()?;
+    let is_printed_as_hex = matches!(*kind, CKA_ID | CKA_CHECK_VALUE) && !text.is_empty();
+    hex(text).ok().filter(|_| is_printed_as_hex).map(|bytes| bytes.0)
+}
+
+/// Resolves the filter's terms that are written as commands print them: a CKA_ID or check value in hex without `0x`, and a
+/// label with escapes. A term keeps its literal meaning if an object matches that.
+#[allow(dead_code)]
+pub fn resolve_printed(session: &Session, filter: &[Assignment]) -> Result<Vec<Assignment>, Failure> {
+    let mut resolved = filter.to_vec();
+    for term in &mut resolved {
+        let is_escaped = term.0 == CKA_LABEL && term.1.bytes().is_some_and(|label| label.contains(&b'\\'));
+        let bytes = bare_hex(term);
+        if (bytes.is_none() && !is_escaped) || !session.find(vec![term.clone()])?.is_empty() {
+            continue;
+        }
+        let printed = String::from_utf8_lossy(term.1.bytes().unwrap_or_default()).into_owned();
+        let stored = match bytes {
+            Some(bytes) => Some(Value::Bytes(bytes)),
+            None => names::labels_printed_as(session, &printed, Vec::new())?.pop(),
+        };
+        term.1 = stored.unwrap_or_else(|| term.1.clone());
+    }
+    Ok(resolved)
 }
 
 /// A value for people.
@@ -150,6 +199,12 @@ pub fn shown(value: &Value) -> String {
 impl Run for SetAttribute {
     fn run(&self, context: &mut Context) -> Outcome {
         let wanted = parse(&self.name, &self.value).map_err(|text| Failure::usage(format!("{text}.")))?;
+        if !self.value.starts_with("0x") && bare_hex(&wanted).is_some() {
+            let value = &self.value;
+            notice(format!(
+                "{value} is taken as text. For the bytes that `key info` shows in hex, write 0x{value}."
+            ));
+        }
         // Only an officer may change CKA_TRUSTED; the owner may change everything else.
         let officers = wanted.0 == CKA_TRUSTED;
         let LoggedIn { session, user, .. } = context.log_in(officers.then_some(Role::Officer))?;

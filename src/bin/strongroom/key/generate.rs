@@ -98,7 +98,7 @@ pub enum Pair {
     /// An ML-DSA key pair.
     MlDsa {
         /// The parameter set, as in ML-DSA-65: larger ones are stronger and slower.
-        #[arg(long, value_enum)]
+        #[arg(long, value_enum, ignore_case = true)]
         parameter_set: MlDsaSet,
         #[command(flatten)]
         halves: Halves,
@@ -106,7 +106,7 @@ pub enum Pair {
     /// An SLH-DSA key pair: hash-based; s sets sign small and slowly, f sets fast and large.
     SlhDsa {
         /// The parameter set, as in SLH-DSA-SHA2-128s.
-        #[arg(long, value_parser = slh_dsa_sets())]
+        #[arg(long, value_parser = slh_dsa_sets(), ignore_case = true)]
         parameter_set: slh_dsa::Set,
         #[command(flatten)]
         halves: Halves,
@@ -114,7 +114,7 @@ pub enum Pair {
     /// An ML-KEM key pair.
     MlKem {
         /// The parameter set, as in ML-KEM-768: larger ones are stronger and slower.
-        #[arg(long, value_enum)]
+        #[arg(long, value_enum, ignore_case = true)]
         parameter_set: MlKemSet,
         #[command(flatten)]
         halves: Halves,
@@ -123,6 +123,9 @@ pub enum Pair {
 
 #[derive(Clone, Copy, clap::ValueEnum)]
 pub enum CurveName {
+    // Too weak to recommend, but `key info` names it for imported keys.
+    #[value(name = "p224", aliases = ["p-224", "secp224r1"], hide = true)]
+    P224,
     #[value(name = "p256", aliases = ["p-256", "prime256v1", "secp256r1"])]
     P256,
     #[value(name = "p384", aliases = ["p-384", "secp384r1"])]
@@ -131,13 +134,13 @@ pub enum CurveName {
     P521,
     #[value(name = "secp256k1")]
     Secp256k1,
-    #[value(name = "brainpool-p256r1")]
+    #[value(name = "brainpool-p256r1", alias = "brainpoolP256r1")]
     BrainpoolP256,
-    #[value(name = "brainpool-p320r1")]
+    #[value(name = "brainpool-p320r1", alias = "brainpoolP320r1")]
     BrainpoolP320,
-    #[value(name = "brainpool-p384r1")]
+    #[value(name = "brainpool-p384r1", alias = "brainpoolP384r1")]
     BrainpoolP384,
-    #[value(name = "brainpool-p512r1")]
+    #[value(name = "brainpool-p512r1", alias = "brainpoolP512r1")]
     BrainpoolP512,
     #[value(name = "x25519", alias = "curve25519")]
     X25519,
@@ -150,6 +153,7 @@ impl CurveName {
     fn generator(self) -> (&'static str, &'static [u8]) {
         let montgomery = |curve: Montgomery| ("ec-montgomery-key-pair-gen", curve.oid_der());
         let curve = match self {
+            CurveName::P224 => Curve::P224,
             CurveName::P256 => Curve::P256,
             CurveName::P384 => Curve::P384,
             CurveName::P521 => Curve::P521,
@@ -167,27 +171,29 @@ impl CurveName {
 
 #[derive(Clone, Copy, clap::ValueEnum)]
 pub enum MlDsaSet {
-    #[value(name = "44")]
+    #[value(name = "44", alias = "ML-DSA-44")]
     MlDsa44,
-    #[value(name = "65")]
+    #[value(name = "65", alias = "ML-DSA-65")]
     MlDsa65,
-    #[value(name = "87")]
+    #[value(name = "87", alias = "ML-DSA-87")]
     MlDsa87,
 }
 
 fn slh_dsa_sets() -> impl TypedValueParser<Value = slh_dsa::Set> {
-    let named = |name: String| slh_dsa::Set::ALL.into_iter().find(|set| slh_dsa_name(*set) == name);
+    let named = |name: String| {
+        slh_dsa::Set::ALL.into_iter().find(|set| slh_dsa_name(*set).eq_ignore_ascii_case(&name))
+    };
     PossibleValuesParser::new(slh_dsa::Set::ALL.map(slh_dsa_name))
         .try_map(move |name| named(name).ok_or("no such parameter set"))
 }
 
 #[derive(Clone, Copy, clap::ValueEnum)]
 pub enum MlKemSet {
-    #[value(name = "512")]
+    #[value(name = "512", alias = "ML-KEM-512")]
     MlKem512,
-    #[value(name = "768")]
+    #[value(name = "768", alias = "ML-KEM-768")]
     MlKem768,
-    #[value(name = "1024")]
+    #[value(name = "1024", alias = "ML-KEM-1024")]
     MlKem1024,
 }
 

@@ -2,6 +2,7 @@
 
 use super::attributes;
 use super::find::{find_one, the_one};
+use super::names::argument;
 use super::refusal::refused_to;
 use super::rotate::Rotate;
 use super::state::{IN_USE, PENDING, read, shown, state, text};
@@ -180,7 +181,9 @@ fn suspend(session: &Session, key: &str, suspended: bool, only: Only) -> Outcome
     let change = vec![(CKA_STRONGROOM_SUSPENDED, Value::Bool(suspended))];
     session.modify(found, change).map_err(|error| refused_to(session, found, error, key))?;
     let sentence = match suspended {
-        true => format!("{key} is suspended: nobody uses it until `strongroom key resume {key}`."),
+        true => {
+            format!("{key} is suspended: nobody uses it until `strongroom key resume {}`.", argument(key))
+        }
         false => format!("{key} can be used again."),
     };
     Ok(meant.with_versions(Answer::done(sentence, json!({ "key": key, "suspended": suspended }))))
@@ -290,7 +293,7 @@ fn after_active_version(destroyed: &[Version], left: &[Version]) -> Option<Strin
         )),
         None => Some(format!(
             "The key has no active version now. `strongroom key rotate {}` creates one.",
-            printable(left.last()?.name())
+            argument(left.last()?.name())
         )),
     }
 }

@@ -1,5 +1,6 @@
 //! The methods by which keys are wrapped and unwrapped, named as CloudHSM's command names them.
 
+use super::names::argument;
 use crate::mechanism::named;
 use crate::output::Failure;
 use crate::parameters::hash;
@@ -60,8 +61,9 @@ pub fn not_allowed(error: Error, key: &str, other: &str, work: &str) -> Failure 
             "{key} may not {work}: its {work} attribute is false, it works on data, or it is not to be used now. ({code})"
         ))
         .next(format!(
-            "`strongroom key info {key}` shows what it is for; that came with the key. One for this and nothing else is made \
-             with `--attributes wrap=true unwrap=true`."
+            "`strongroom key info {}` shows what it is for; that came with the key. One for this and nothing else is made \
+             with `--attributes wrap=true unwrap=true`.",
+ argument(key)
         )),
         Error::KeyUnextractable => {
             Failure::new(format!("{other} never leaves the token: its extractable attribute is false. ({code})"))

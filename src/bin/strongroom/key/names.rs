@@ -1,9 +1,11 @@
 //! Names for keys without a label, and for those whose label nobody can type. Java gives its keys only a CKA_ID, and puts
 //! the label on the certificate beside them. Programs in Go may end a label in zero bytes.
 
-use crate::output::Failure;
+use crate::output::{Failure, quoted};
 use cryptoki_sys::*;
 use std::collections::HashMap;
+use std::path::Path;
+use strongroom::error;
 use strongroom::object::attribute::AttributeType;
 use strongroom::object::certificate::without_period_suffix;
 use strongroom::object::{Template, Value};
@@ -70,22 +72,38 @@ fn of_id(session: &Session, id: Vec<u8>, classes: &[u64]) -> Result<Vec<Handle>,
     Ok(found)
 }
 
-/// The keys whose label is this name and zero bytes behind it.
-pub fn padded(session: &Session, name: &str, classes: &[u64]) -> Result<Vec<Handle>, Failure> {
-    let is_padded = |label: &[u8]| {
-        label
-            .strip_prefix(name.as_bytes())
-            .is_some_and(|rest| !rest.is_empty() && rest.iter().all(|b| *b == 0))
+/// A label as tables show it. In advice a leading dash is escaped as well, so that it does not start an option.
+fn escaped(label: &str) -> String {
+    format!("{}{}", if label.starts_with('-') { "\\" } else { "" }, error::printable(label))
+}
+
+/// A key's name as one word of a command line, for advice.
+pub fn argument(name: &str) -> String {
+    quoted(Path::new(&escaped(name)))
+}
+
+/// The labels, among objects that match `terms`, which a person sees as `name` although their bytes differ: those with
+/// trailing zero bytes, with characters that output escapes, or with bytes that are not UTF-8.
+pub fn labels_printed_as(session: &Session, name: &str, terms: Template) -> Result<Vec<Value>, Failure> {
+    let is_printed_as_name = |label: &[u8]| {
+        let text = String::from_utf8_lossy(label);
+        let is_padded = text.strip_prefix(name).is_some_and(|rest| rest.bytes().all(|byte| byte == 0));
+        label != name.as_bytes() && (is_padded || error::printable(&text) == name || escaped(&text) == name)
     };
+    let labels = session.list(terms, [CKA_LABEL], usize::MAX)?.0;
+    let mut labels: Vec<_> = labels.into_iter().flatten().flatten().collect();
+    labels.retain(|label| label.bytes().is_some_and(is_printed_as_name));
+    labels.sort_by(|a, b| a.bytes().cmp(&b.bytes()));
+    labels.dedup();
+    Ok(labels)
+}
+
+/// The keys with one of the [`labels_printed_as`] this name.
+pub fn padded(session: &Session, name: &str, classes: &[u64]) -> Result<Vec<Handle>, Failure> {
     let mut found = Vec::new();
     for class in classes {
         let of_class = (CKA_CLASS, Value::Ulong(*class));
-        let labels = session.list(vec![of_class.clone()], [CKA_LABEL], usize::MAX)?.0;
-        let mut labels: Vec<_> = labels.into_iter().flatten().flatten().collect();
-        labels.retain(|label| label.bytes().is_some_and(is_padded));
-        labels.sort_by(|a, b| a.bytes().cmp(&b.bytes()));
-        labels.dedup();
-        for label in labels {
+        for label in labels_printed_as(session, name, vec![of_class.clone()])? {
             found.extend(session.find(vec![(CKA_LABEL, label), of_class.clone()])?);
         }
     }

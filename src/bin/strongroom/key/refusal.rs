@@ -1,5 +1,6 @@
 //! Says why the token refused to change a key.
 
+use super::names::argument;
 use super::state;
 use crate::output::Failure;
 use strongroom::error::Error;
@@ -26,7 +27,7 @@ pub fn refused_to(session: &Session, found: Handle, error: Error, key: &str) -> 
     match error {
         Error::ActionProhibited if is_own() => {
             Failure::new(format!("{key} itself forbids that, also to its owner; nothing was changed."))
-                .next(format!("`strongroom key info {key}` shows what it allows."))
+                .next(format!("`strongroom key info {}` shows what it allows.", argument(key)))
         }
         other => refused(other, key),
     }

@@ -7,6 +7,7 @@
 use super::find::the_one;
 use super::key_stores;
 use super::list::described;
+use super::names::argument;
 use super::refusal::refused;
 use super::state::{day, read, shown, text, text_bytes};
 use crate::ask;
@@ -51,7 +52,7 @@ impl Rotate {
             return Err(Failure::new(format!(
                 "{key} is the pending version of {before}; nothing was changed."
             ))
-            .next(format!("`strongroom key rotate {before} --finish` activates it.")));
+            .next(format!("`strongroom key rotate {} --finish` activates it.", argument(&before))));
         }
         let waiting = session.successor(found)?;
         let rotate: fn(&Session, Handle) -> Result<Rotated, Error> = match waiting {
@@ -61,7 +62,7 @@ impl Rotate {
                     "{} has no pending version; nothing was changed.",
                     self.key
                 ))
-                .next(format!("`strongroom key rotate {}` makes one.", self.key)));
+                .next(format!("`strongroom key rotate {}` makes one.", argument(&self.key))));
             }
             Some(_) if self.finish => Session::finish_rotation,
             Some(next) if read(session, found, CKA_CLASS)? == Value::Ulong(CKO_SECRET_KEY) => {
@@ -88,7 +89,7 @@ impl Rotate {
             Ok(rotated) => rotation_answer(session, retired, &rotated, false),
             Err(Error::ActionProhibited) => {
                 Err(Failure::new(format!("{key} is a retired version; nothing was changed.")).next(format!(
-                    "rotate the active version, or the newest one if none is active: `strongroom key versions {key}`."
+                    "rotate the active version, or the newest one if none is active: `strongroom key versions {}`.", argument(key)
                 )))
             }
             Err(error) => Err(self.failure(error)),
@@ -100,7 +101,8 @@ impl Rotate {
     fn already_pending(&self, pending: &str) -> Failure {
         let key = &self.key;
         Failure::new(format!("{key} has a pending version already, {pending}; nothing was changed.")).next(format!(
-            "`strongroom key rotate {key} --finish` activates it. A script that rotates in one step uses --retire-now."
+            "`strongroom key rotate {} --finish` activates it. A script that rotates in one step uses --retire-now.",
+            argument(key)
         ))
     }
 
@@ -185,7 +187,7 @@ fn rotation_answer(session: &Session, before: Handle, rotated: &Rotated, was_act
     let version = rotated.version;
     let waits = !is(session, before, CKA_STRONGROOM_RETIRED)?;
     let is_pair = read(session, before, CKA_CLASS)? == Value::Ulong(CKO_PRIVATE_KEY);
-    let finish = format!("`strongroom key rotate {old} --finish`");
+    let finish = format!("`strongroom key rotate {} --finish`", argument(&old));
     let pending = format!("Version {version}, {label}, is pending: programs still use {old}.");
     let sentence = match waits {
         true if is_pair && session.is_certified(rotated.key)? => format!(
@@ -222,7 +224,8 @@ fn rotation_answer(session: &Session, before: Handle, rotated: &Rotated, was_act
         answer = answer.and(id_locations((&label, &key_id), (&old, &old_key_id), is_pair, was_active));
     }
     if is(session, rotated.key, CKA_STRONGROOM_SUSPENDED)? {
-        answer = answer.and(format!("It is suspended, as the key was: `strongroom key resume {label}`."));
+        answer = answer
+            .and(format!("It is suspended, as the key was: `strongroom key resume {}`.", argument(&label)));
     }
     if let (Value::Date(Some(last)), Value::Date(None)) =
         (read(session, before, CKA_END_DATE)?, read(session, rotated.key, CKA_END_DATE)?)

@@ -1,5 +1,6 @@
 //! Reads a key's attributes, and says from them whether the key is in use today.
 
+use super::names::argument;
 use crate::output::Failure;
 use cryptoki_sys::{CKA_END_DATE, CKA_START_DATE};
 use std::time::{Duration, SystemTime};
@@ -21,6 +22,7 @@ pub fn text(session: &Session, key: Handle, kind: AttributeType) -> Result<Strin
 
 /// The next step for a suspended key. Resuming one that a restore suspended would put a stolen key back into use.
 pub fn suspension_advice(key: &str) -> String {
+    let key = argument(key);
     format!(
         "if a restore suspended it as possibly stolen, its owner first replaces it: `strongroom key rotate {key} \
          --retire-now`. `strongroom key resume {key}` ends the suspension."
