@@ -1,5 +1,6 @@
 //! `strongroom key`: make, import, wrap and list keys, and say who may use them.
 
+mod algorithm;
 pub mod attributes;
 mod create;
 mod describe;
@@ -27,7 +28,7 @@ use crate::Run;
 use crate::context::Context;
 use crate::output::{Answer, Outcome};
 use find::{find_one, the_one};
-use list::{PAGE, list};
+use list::list;
 use refusal::refused_to;
 use serde_json::json;
 use std::io::IsTerminal;
@@ -39,7 +40,13 @@ use versions::Only;
 #[derive(clap::Subcommand)]
 pub enum Command {
     /// List the keys you own, those shared with you, and public keys.
+    ///
+    /// ID is CKA_UNIQUE_ID, and KEY ID is CKA_ID, which pkcs11-tool and URIs show. Either names a key, as its label does.
+    /// A terminal shows a key pair in one row; a pipe and --json get a row for each half.
     List {
+        /// Only keys whose label contains this text, in upper or lower case.
+        #[arg(value_name = "TEXT")]
+        search: Option<String>,
         /// Only keys with this attribute or id: attr.NAME=VALUE or key-reference=ID.
         #[arg(long, num_args = 1.., value_name = "FILTER", value_parser = attributes::filter)]
         filter: Vec<attributes::Assignment>,
@@ -169,10 +176,10 @@ impl Command {
     /// The subcommands that work on keys of the token.
     fn of_person(&self, context: &mut Context) -> Outcome {
         let session = context.user_session()?;
-        let most = if !context.options.json && std::io::stdout().is_terminal() { PAGE } else { usize::MAX };
+        let is_for_terminal = !context.options.json && std::io::stdout().is_terminal();
         match self {
             Command::Lifecycle(command) => command.run(&session),
-            Command::List { filter } => list(&session, filter, most),
+            Command::List { search, filter } => list(&session, filter, search.as_deref(), is_for_terminal),
             Command::Info { key, class } => {
                 let found = match class {
                     Some(class) => find_one(&session, key, &[*class])?,

@@ -1,6 +1,6 @@
 //! Which key an operation takes: by label, CKA_ID or CKA_UNIQUE_ID.
 
-use crate::key::names;
+use crate::key::find;
 use crate::output::Failure;
 use crate::parameters::{Bytes, hex};
 use cryptoki_sys::*;
@@ -67,8 +67,8 @@ impl KeyChoice {
         match self.one_of(session, purpose, called(CKA_UNIQUE_ID)) {
             Ok(key) => Ok(key),
             Err(_) => self.one_of(session, purpose, called(CKA_LABEL)).or_else(|failure| {
-                let padded = names::padded(session, name, &classes(purpose))?;
-                if let [key] = padded[..] { Ok(key) } else { Err(failure) }
+                let named = find::called(session, name, &classes(purpose))?;
+                if let [key] = named[..] { Ok(key) } else { Err(failure) }
             }),
         }
     }
@@ -89,8 +89,7 @@ impl KeyChoice {
             [key] => Ok(key),
             [] => Err(Failure::new(format!("You have no key {} that can {}.", self.called(), verb(purpose)))
                 .next("`strongroom key list` shows what is yours or shared with you; an officer (CO) sees no private keys.")),
-            _ => Err(Failure::new(format!("{} keys are called {}.", fit.len(), self.called()))
-                .next("name one by its id: `strongroom key list`.")),
+            _ => Err(find::ambiguous(session, "keys", &self.called(), &fit)),
         }
     }
 

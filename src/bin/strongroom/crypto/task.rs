@@ -3,6 +3,7 @@
 use super::data::Source;
 use super::versions;
 use crate::context::{Context, LoggedIn};
+use crate::key::names::argument;
 use crate::key::state;
 use crate::output::{Failure, notice, reasons};
 use crate::parameters::Started;
@@ -161,7 +162,8 @@ impl Task {
                         (self.mechanism.name, versions::name(&self.session, *earlier)?);
                     notice(format!(
                         "{mechanism} does not notice a wrong key. If this is not your data, an earlier version encrypted it: \
-                         `strongroom crypto decrypt {earlier}`."
+                         `strongroom crypto decrypt {} FILE`.",
+                        argument(&earlier)
                     ));
                 }
                 return Ok(None);

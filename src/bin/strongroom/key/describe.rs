@@ -1,7 +1,9 @@
 //! `key info` and `key generate-file`: describe a key, and export its public half.
 
+pub use super::algorithm::{curve_name, ml_dsa_name, ml_kem_name, slh_dsa_name};
+
 use super::attributes;
-use super::find::called;
+use super::find::{ambiguous, called};
 use super::list::{Row, described};
 use super::result::written;
 use crate::context::Context;
@@ -12,7 +14,7 @@ use cryptoki_sys::*;
 use serde::Serialize;
 use serde_json::json;
 use std::path::Path;
-use strongroom::crypto::{Curve, Edwards, Montgomery, ml_dsa, ml_kem, slh_dsa};
+use strongroom::crypto::{Curve, Edwards, Montgomery};
 use strongroom::object::Value;
 use strongroom::object::attribute::AttributeType;
 use strongroom::service::command::Session;
@@ -149,58 +151,10 @@ impl Seen<'_> {
     }
 }
 
-pub fn curve_name(curve: Curve) -> &'static str {
-    match curve {
-        Curve::P224 => "P-224",
-        Curve::P256 => "P-256",
-        Curve::P384 => "P-384",
-        Curve::P521 => "P-521",
-        Curve::Secp256k1 => "secp256k1",
-        Curve::BrainpoolP256 => "brainpoolP256r1",
-        Curve::BrainpoolP320 => "brainpoolP320r1",
-        Curve::BrainpoolP384 => "brainpoolP384r1",
-        Curve::BrainpoolP512 => "brainpoolP512r1",
-    }
-}
-
-pub fn ml_dsa_name(set: ml_dsa::Set) -> &'static str {
-    match set {
-        ml_dsa::Set::MlDsa44 => "ML-DSA-44",
-        ml_dsa::Set::MlDsa65 => "ML-DSA-65",
-        ml_dsa::Set::MlDsa87 => "ML-DSA-87",
-    }
-}
-
-/// The parameter set as the command writes it; FIPS 205 has capitals.
-pub fn slh_dsa_name(set: slh_dsa::Set) -> &'static str {
-    match set {
-        slh_dsa::Set::Sha2_128s => "sha2-128s",
-        slh_dsa::Set::Sha2_128f => "sha2-128f",
-        slh_dsa::Set::Sha2_192s => "sha2-192s",
-        slh_dsa::Set::Sha2_192f => "sha2-192f",
-        slh_dsa::Set::Sha2_256s => "sha2-256s",
-        slh_dsa::Set::Sha2_256f => "sha2-256f",
-        slh_dsa::Set::Shake128s => "shake-128s",
-        slh_dsa::Set::Shake128f => "shake-128f",
-        slh_dsa::Set::Shake192s => "shake-192s",
-        slh_dsa::Set::Shake192f => "shake-192f",
-        slh_dsa::Set::Shake256s => "shake-256s",
-        slh_dsa::Set::Shake256f => "shake-256f",
-    }
-}
-
-pub fn ml_kem_name(set: ml_kem::Set) -> &'static str {
-    match set {
-        ml_kem::Set::MlKem512 => "ML-KEM-512",
-        ml_kem::Set::MlKem768 => "ML-KEM-768",
-        ml_kem::Set::MlKem1024 => "ML-KEM-1024",
-    }
-}
-
 pub fn info(session: &Session, key: Handle) -> Outcome {
     let seen = Seen { session, key };
     Ok(Answer::record(Info {
-        row: Row { kind: "", ..described(session, key)? },
+        row: Row { kind: "", key_id: None, ..described(session, key)? },
         key_type: seen.key_type(),
         size: seen.size(),
         curve: seen.curve().map(curve_name),
@@ -230,19 +184,19 @@ pub fn info(session: &Session, key: Handle) -> Outcome {
 
 /// SubjectPublicKeyInfo of the one key pair with this name; either half is enough.
 pub fn public_info(session: &Session, name: &str) -> Result<Vec<u8>, Failure> {
-    let mut found: Vec<Vec<u8>> = Vec::new();
+    let (mut found, mut keys): (Vec<Vec<u8>>, _) = (Vec::new(), Vec::new());
     for key in called(session, name, &[CKO_PRIVATE_KEY, CKO_PUBLIC_KEY])? {
         let info = Seen { session, key }.bytes(CKA_PUBLIC_KEY_INFO);
         if !info.is_empty() && !found.contains(&info) {
             found.push(info);
+            keys.push(key);
         }
     }
     match &mut found[..] {
         [one] => Ok(std::mem::take(one)),
         [] => Err(Failure::new(format!("There is no key pair {name} that you can see."))
             .next("`strongroom key list` shows what there is.")),
-        _ => Err(Failure::new(format!("{} key pairs are called {name}.", found.len()))
-            .next("name one by its id: `strongroom key list`.")),
+        _ => Err(ambiguous(session, "key pairs", name, &keys)),
     }
 }
 

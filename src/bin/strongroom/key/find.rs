@@ -2,7 +2,9 @@
 
 use super::names;
 use crate::output::{Failure, notice};
+use crate::parameters::{Bytes, hex};
 use cryptoki_sys::*;
+use strongroom::audit;
 use strongroom::object::Value;
 use strongroom::object::attribute::AttributeType;
 use strongroom::service::command::Session;
@@ -11,12 +13,32 @@ use strongroom::token::Handle;
 pub const CLASSES: [(&str, u64); 3] =
     [("private", CKO_PRIVATE_KEY), ("secret", CKO_SECRET_KEY), ("public", CKO_PUBLIC_KEY)];
 
+/// A shorter CKA_ID names a key only with `0x` before it. Labels such as `01` are as common as such ids, and a script that
+/// deletes the label must not hit another key.
+const MIN_BARE_ID_BYTES: usize = 8;
+
+/// How many ids a message lists.
+const MAX_LISTED_IDS: usize = 5;
+
+/// A CKA_ID in the form that names its key.
+pub fn id_as_name(id: &[u8]) -> String {
+    let prefix = if (1..MIN_BARE_ID_BYTES).contains(&id.len()) { "0x" } else { "" };
+    format!("{prefix}{}", audit::hex(id))
+}
+
+/// The reverse of [`id_as_name`].
+fn name_as_id(name: &str) -> Option<Vec<u8>> {
+    let (digits, min_bytes) = name.strip_prefix("0x").map_or((name, MIN_BARE_ID_BYTES), |digits| (digits, 1));
+    hex(digits).ok().map(|Bytes(id)| id).filter(|id| id.len() >= min_bytes)
+}
+
 /// The one private or secret key with this label or id.
 pub fn the_one(session: &Session, key: &str) -> Result<Handle, Failure> {
     find_one(session, key, &[CKO_PRIVATE_KEY, CKO_SECRET_KEY])
 }
 
-/// The keys of these classes with this label or id. If there are none: those that go by this name (`key/names.rs`).
+/// The keys of these classes with this label or id. If there are none: those that go by this name (`key/names.rs`),
+/// else those with this CKA_ID.
 pub fn called(session: &Session, name: &str, classes: &[u64]) -> Result<Vec<Handle>, Failure> {
     let mut found = Vec::new();
     for kind in [CKA_UNIQUE_ID, CKA_LABEL] {
@@ -28,7 +50,40 @@ pub fn called(session: &Session, name: &str, classes: &[u64]) -> Result<Vec<Hand
     if found.is_empty() {
         found = names::unlabelled(session, name, classes)?;
     }
-    if found.is_empty() { names::padded(session, name, classes) } else { Ok(found) }
+    if found.is_empty() {
+        found = names::padded(session, name, classes)?;
+    }
+    if let Some(id) = name_as_id(name).filter(|_| found.is_empty()) {
+        for class in classes {
+            found.extend(
+                session.find(vec![(CKA_ID, Value::Bytes(id.clone())), (CKA_CLASS, Value::Ulong(*class))])?,
+            );
+        }
+    }
+    Ok(found)
+}
+
+/// The failure for a name that several keys have, with the ways out. `what` they are: "keys" or "key pairs".
+pub fn ambiguous(session: &Session, what: &str, name: &str, keys: &[Handle]) -> Failure {
+    let mut failure = Failure::new(format!("{} {what} are called {name}.", keys.len()));
+    let mut class = CKO_SECRET_KEY;
+    for key in keys.iter().take(MAX_LISTED_IDS) {
+        let values = session.attributes(*key, [CKA_UNIQUE_ID, CKA_CLASS]);
+        if let Ok([Ok(Value::Bytes(id)), Ok(Value::Ulong(of_key))]) = values.as_deref() {
+            failure = failure.because(format!("id {}", String::from_utf8_lossy(id)));
+            // Private keys come before their public halves, and decide the advice.
+            class = if class == CKO_PRIVATE_KEY { class } else { *of_key };
+        }
+    }
+    let (delete, rename, public_half) = match class {
+        CKO_PRIVATE_KEY => (" --with-public", "", ", and its public key likewise with --class public"),
+        CKO_PUBLIC_KEY => (" --class public", " --class public", ""),
+        _ => ("", "", ""),
+    };
+    failure.next(format!(
+        "name one by its id; `strongroom key list` shows all. To free the name, delete one with `strongroom key delete \
+         ID{delete}`, or rename it with `strongroom key set-attribute ID{rename} --name label --value NEW`{public_half}."
+    ))
 }
 
 /// The one key of these classes with this label or id.
@@ -50,8 +105,7 @@ pub fn find_one(session: &Session, key: &str, classes: &[u64]) -> Result<Handle,
             Err(Failure::new(format!("There is no {} key {key} that you can see.", words.join(" or ")))
                 .next(next))
         }
-        _ => Err(Failure::new(format!("{} keys are called {key}.", found.len()))
-            .next("name one by its id: `strongroom key list`.")),
+        _ => Err(ambiguous(session, "keys", key, &found)),
     }
 }
 

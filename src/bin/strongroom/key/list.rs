@@ -1,13 +1,14 @@
 //! `key list`, and the row by which other commands describe a key.
 
-use super::find::CLASSES;
+use super::find::{CLASSES, id_as_name};
 use super::state::{IN_USE, PENDING, STATE, day, state_of};
-use super::{attributes, names};
+use super::{algorithm, attributes, names};
 use crate::mechanism::key_types;
 use crate::output::{self, Answer, Failure, Outcome};
 use cryptoki_sys::*;
 use serde::Serialize;
 use std::collections::HashMap;
+use strongroom::audit::hex;
 use strongroom::error::Error;
 use strongroom::object::Value;
 use strongroom::object::attribute::{
@@ -17,7 +18,7 @@ use strongroom::object::attribute::{
 use strongroom::service::command::Session;
 use strongroom::token::{Answers, Handle};
 
-#[derive(Serialize)]
+#[derive(Clone, Serialize)]
 pub struct Row {
     pub label: String,
     pub class: &'static str,
@@ -32,10 +33,15 @@ pub struct Row {
     /// Who gave the key to its owner. Not there if nobody gave any of these keys.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub given_by: Option<String>,
+    /// The type with its curve, size or parameter set.
+    pub algorithm: String,
+    /// CKA_ID in hex. `key info` has a field of its own for it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub key_id: Option<String>,
 }
 
 /// The attributes that a [`Row`] is made of. The state's attributes begin at [`STATES`], and CKA_ID comes last.
-const DESCRIBED: [AttributeType; 14] = [
+const DESCRIBED: [AttributeType; 18] = [
     CKA_LABEL,
     CKA_CLASS,
     CKA_STRONGROOM_OWNER,
@@ -49,6 +55,10 @@ const DESCRIBED: [AttributeType; 14] = [
     CKA_STRONGROOM_GIVEN_BY,
     CKA_STRONGROOM_SERIES,
     CKA_STRONGROOM_VERSION,
+    CKA_EC_PARAMS,
+    CKA_MODULUS,
+    CKA_PARAMETER_SET,
+    CKA_VALUE_LEN,
     CKA_ID,
 ];
 const STATES: usize = 5;
@@ -122,13 +132,16 @@ fn row(values: &[Result<Value, Error>], today: [u8; 8], active: &ActiveVersions)
         _ => String::new(),
     };
     let class = CLASSES.iter().find(|(_, class)| values.get(1) == Some(&Ok(Value::Ulong(*class))));
+    let kind = match values.get(KEY_TYPE) {
+        Some(Ok(Value::Ulong(number))) => key_types(*number).next().unwrap_or("other"),
+        _ => "other",
+    };
     Row {
         label: text(0),
         class: class.map_or("", |(name, _)| name),
-        kind: match values.get(KEY_TYPE) {
-            Some(Ok(Value::Ulong(number))) => key_types(*number).next().unwrap_or("other"),
-            _ => "other",
-        },
+        kind,
+        algorithm: algorithm::name(|attribute| value(values, attribute)).unwrap_or_else(|| kind.into()),
+        key_id: Some(hex(value(values, CKA_ID).and_then(Value::bytes).unwrap_or_default())),
         owner: text(2),
         given_by: Some(text(GIVEN_BY)).filter(|giver| !giver.is_empty()),
         shared_with: text(3).lines().map(str::to_owned).collect(),
@@ -168,15 +181,23 @@ fn name_unlabelled(session: &Session, rows: &mut [(Row, Vec<u8>)]) -> Result<(),
 }
 
 /// The most keys that are listed at a terminal, where nobody reads more. A pipe and `--json` get all.
-pub const PAGE: usize = 10_000;
+const PAGE: usize = 10_000;
 
-pub fn list(session: &Session, filter: &[attributes::Assignment], most: usize) -> Outcome {
+/// `search` is a part of the label.
+pub fn list(
+    session: &Session,
+    filter: &[attributes::Assignment],
+    search: Option<&str>,
+    is_for_terminal: bool,
+) -> Outcome {
+    let filter = &attributes::resolve_printed(session, filter)?[..];
+    let most = if is_for_terminal && search.is_none() { PAGE } else { usize::MAX };
     let today = day(0);
     let (found, more) = session.list(filter, DESCRIBED, most)?;
     if more > 0 {
         output::notice(format!(
             "{most} of {} objects were looked at. `strongroom key list | less` shows all keys, and \
-             --filter attr.label=NAME those of a name.",
+             `strongroom key list TEXT` those with TEXT in their label.",
             most + more
         ));
     }
@@ -188,6 +209,9 @@ pub fn list(session: &Session, filter: &[attributes::Assignment], most: usize) -
     let rows = found.iter().map(|values| (row(values, today, &active), id(values)));
     let mut rows: Vec<_> = rows.filter(|(row, _)| !row.class.is_empty()).collect();
     name_unlabelled(session, &mut rows)?;
+    if let Some(search) = search.map(str::to_lowercase) {
+        rows.retain(|(row, _)| row.label.to_lowercase().contains(&search));
+    }
     if rows.iter().any(|(row, _)| row.given_by.is_some()) {
         for (row, _) in &mut rows {
             row.given_by.get_or_insert_default();
@@ -195,5 +219,31 @@ pub fn list(session: &Session, filter: &[attributes::Assignment], most: usize) -
     }
     let place = |row: &Row| CLASSES.iter().position(|(name, _)| *name == row.class);
     rows.sort_by(|(a, _), (b, _)| (place(a), &a.label, &a.id).cmp(&(place(b), &b.label, &b.id)));
-    Ok(Answer::rows("keys", rows.into_iter().map(|(row, _)| row).collect()))
+    let table = rows.iter().map(|(row, id)| Row { key_id: Some(id_as_name(id)), ..row.clone() }).collect();
+    let table = if is_for_terminal { condensed(table) } else { table };
+    Ok(Answer::rows_for_people("keys", rows.into_iter().map(|(row, _)| row).collect(), table))
+}
+
+/// The table for a terminal: one row for each key pair, and the algorithm without the type. Scripts count and match the rows
+/// of the full table, so a pipe keeps getting that.
+fn condensed(rows: Vec<Row>) -> Vec<Row> {
+    let (private, public) = (CLASSES[0].0, CLASSES[2].0);
+    // Halves that differ in one of these are shown apart.
+    let mut halves: HashMap<_, Vec<usize>> = HashMap::new();
+    for (index, row) in rows.iter().enumerate() {
+        let shared = (&row.label, &row.key_id, &row.algorithm, &row.owner, row.state);
+        halves.entry(shared).or_default().push(index);
+    }
+    let mut classes: Vec<_> = rows.iter().map(|row| Some(row.class)).collect();
+    for indexes in halves.into_values() {
+        if let [first, second] = indexes[..]
+            && (rows[first].class, rows[second].class) == (private, public)
+        {
+            (classes[first], classes[second]) = (Some("pair"), None);
+        }
+    }
+    rows.into_iter()
+        .zip(classes)
+        .filter_map(|(row, class)| Some(Row { class: class?, kind: "", ..row }))
+        .collect()
 }

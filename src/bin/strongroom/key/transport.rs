@@ -5,6 +5,7 @@ use super::find::text;
 use super::generate::{fresh_id, pair, template};
 use super::import::read::{self, Encoding, Item, Kind};
 use super::method::{Hashes, Method};
+use super::names::argument;
 use super::result::write_wrapped_key;
 use super::state::day;
 use super::{attributes, describe};
@@ -87,7 +88,8 @@ impl Run for Command {
         let last = attributes::shown(&Value::Date(Some(last)));
         Ok(Answer::done(
             format!(
-                "{label} is made; its last day is {last} (UTC).\nNext: `strongroom key transport export {label}`, and the other side wraps the key with it."
+                "{label} is made; its last day is {last} (UTC).\nNext: `strongroom key transport export {}`, and the other side wraps the key with it.",
+                argument(label)
             ),
             json!({ "label": label, "id": id, "end_date": last }),
         ))
