@@ -12,6 +12,7 @@ mod versions;
 use crate::Run;
 use crate::context::Context;
 use crate::draft::Contents;
+use crate::key::names::argument;
 use crate::mechanism::named;
 use crate::output::{Answer, Failure, Outcome, reasons};
 use crate::parameters::Parameters;
@@ -48,9 +49,9 @@ pub enum Command {
     Verify {
         #[command(flatten)]
         work: Work,
-        /// How an ECDSA signature is written.
-        #[arg(long, value_enum, default_value = "raw")]
-        signature_format: Format,
+        /// Accept an ECDSA signature only in this format [default: either].
+        #[arg(long, value_enum)]
+        signature_format: Option<Format>,
         /// A file with the signature, as `crypto sign --out` writes it.
         #[arg(value_name = "SIGNATURE", conflicts_with_all = ["signature", "signature_path"])]
         signature_file: Option<PathBuf>,
@@ -211,16 +212,19 @@ fn curve(session: &Session, key: u64) -> Curve {
     curve.unwrap_or(Curve::P521)
 }
 
-fn verify(context: &mut Context, work: &Work, given: &[u8], format: Format) -> Outcome {
+fn verify(context: &mut Context, work: &Work, given: &[u8], format: Option<Format>) -> Outcome {
     let usage = work.usage(context, Purpose::Verify)?;
     let mechanism = usage.0.mechanism;
-    format.check(mechanism)?;
+    format.map(|format| format.check(mechanism)).transpose()?;
     let mut task = work.task(context, Purpose::Verify, usage)?;
     let (session, is_pipe) = (Rc::clone(&task.session), task.source.length().is_none());
     let as_der = match signature::is_ecdsa(mechanism) {
         true => signature::from_der(given, curve(&session, task.key)),
         false => None,
     };
+    // The length decides first: a raw signature may happen to be valid DER.
+    let is_der = as_der.as_ref().is_some_and(|raw| raw.len() != given.len());
+    let format = format.unwrap_or(if is_der { Format::Der } else { Format::Raw });
     let signature = match format {
         Format::Raw => given,
         Format::Der => as_der.as_deref().ok_or_else(|| {
@@ -231,7 +235,7 @@ fn verify(context: &mut Context, work: &Work, given: &[u8], format: Format) -> O
     match task.verify(context, task.key, signature)? {
         Err(Error::SignatureLenRange) if format == Format::Raw && as_der.is_some() => {
             Err(Failure::new("This signature is in DER, and not as PKCS#11 has it.")
-                .next("say --signature-format der."))
+                .next("say --signature-format der, or leave the option out."))
         }
         Ok(()) => Ok(Answer::done(
             "The signature is right.",
@@ -252,7 +256,7 @@ fn verify(context: &mut Context, work: &Work, given: &[u8], format: Format) -> O
                         "The signature is of {name}, another version of this key. ({code})"
                     ))
                     .next(format!(
-                        "`strongroom crypto verify {name}` accepts it. Do not rely on it if that version was stolen."
+                        "`strongroom crypto verify {} FILE SIGNATURE` accepts it. Do not rely on it if that version was stolen.", argument(&name)
                     )));
                 }
             }
