@@ -110,7 +110,7 @@ pub fn activated(
 fn activate(context: &mut Context, label: &str, policy: Option<ResetPolicy>) -> Outcome {
     let slot = context.slot()?;
     context.must_be_absent()?;
-    let password = context.options.identity.first_password(&slot.default_officer)?;
+    let password = context.options.identity.first_password(&slot)?;
     let policy = policy.unwrap_or(slot.reset_policy);
     activate_without_user(context, label, policy, &password)
 }
@@ -134,7 +134,8 @@ pub fn activate_without_user(
     };
     let sentence = format!(
         "The token {label} is active; its first officer is {officer}.\nNext: {first} \
-         (`strongroom user create NAME --role CO|CU`), and a copy of the seal key in a safe place."
+         (`strongroom user create NAME --role CO|CU`).\n{}",
+        wording::seal_advice(&slot.seal)
     );
     let data = json!({
         "label": label, "officer": officer, "serial": token.info()?.serial, "reset_policy": wording::reset_policy(policy)

@@ -25,6 +25,12 @@ use strongroom::crypto::Secret;
 use strongroom::error::Error;
 use strongroom::service::command::{Session, User};
 use strongroom::token::{APPLIANCE_NAME, Role};
+use strongroom_client::text::read_small;
+#[cfg(unix)]
+use {
+    crate::output::tell, std::ops::RangeInclusive, strongroom::config::SlotConfig,
+    strongroom::token::MAX_PIN_LENGTH,
+};
 
 #[derive(clap::Args, Clone, Default)]
 #[command(next_help_heading = "Who acts")]
@@ -129,7 +135,7 @@ pub fn of_file(path: &Path) -> Result<Secret, Failure> {
 }
 
 fn read_password(path: &Path) -> Result<Secret, Failure> {
-    let bytes = std::fs::read(path).map_err(|e| {
+    let bytes = read_small(path).map_err(|e| {
         Failure::new(format!("No password: {}: {e}.", path.display())).next("name a file you can read.")
     })?;
     let password = Secret::from(config::password_in(bytes));
@@ -177,13 +183,35 @@ pub fn ask(prompt: &str, instead: &str) -> Result<Secret, Failure> {
     })
 }
 
-/// Asks for a new password twice. `instead` names what a script can give.
-pub fn ask_new(prompt: &str, instead: &str) -> Result<Secret, Failure> {
-    let first = ask(prompt, instead)?;
-    if ask(&format!("{prompt}, again"), instead)? != first {
-        return Err(Failure::new("The two were not the same; nothing was changed."));
+/// Asks for a new password, and for its confirmation if it has one of these `lengths` in bytes. After a mistake it asks again.
+/// `instead` names what a script can give.
+#[cfg(unix)]
+pub fn ask_new(prompt: &str, instead: &str, lengths: RangeInclusive<usize>) -> Result<Secret, Failure> {
+    const MAX_ATTEMPTS: usize = 3;
+    let mut attempt = 1;
+    loop {
+        let password = ask(prompt, instead)?;
+        let mistake = if password.len() < *lengths.start() {
+            format!("That is too short: it needs at least {} bytes", lengths.start())
+        } else if password.len() > *lengths.end() {
+            format!("That is too long: it may have at most {} bytes", lengths.end())
+        } else if ask(&format!("{prompt}, again"), instead)? != password {
+            "The two were not the same".to_owned()
+        } else {
+            return Ok(password);
+        };
+        if attempt == MAX_ATTEMPTS {
+            return Err(Failure::new(format!("{mistake}; nothing was changed.")));
+        }
+        tell(format_args!("{mistake}. Try again.\n"));
+        attempt += 1;
     }
-    Ok(first)
+}
+
+/// The lengths that the passwords of a slot's users may have, in bytes.
+#[cfg(unix)]
+pub fn password_lengths(slot: &SlotConfig) -> RangeInclusive<usize> {
+    slot.min_pin_length..=MAX_PIN_LENGTH
 }
 
 /// The password of a file of keys. The flag is true if the user typed it.
@@ -259,15 +287,11 @@ impl Identity {
         own || of_role || pin().is_some()
     }
 
-    /// Whether the options or the environment name a user or give a password.
+    /// Whether the options or the environment name a user, or give the password of the one who acts by default. That is a
+    /// crypto user unless a role is given, so an exported officer's password alone does not count.
     pub fn is_at_hand(&self) -> bool {
-        let variables = ["STRONGROOM_PIN", "STRONGROOM_PASSWORD", "STRONGROOM_OFFICER_PASSWORD"];
-        self.user.is_some()
-            || self.password_file.is_some()
-            || self.password_fd.is_some()
-            || self.officer_password_file.is_some()
-            || self.officer_password_fd.is_some()
-            || variables.iter().any(|name| variable(name).is_some())
+        let role = self.role.map(Role::from).or_else(|| role_of_environment().ok().flatten());
+        self.user.is_some() || self.gives_password(role.or(Some(Role::User)), false)
     }
 
     /// The name of the acting user, if an option or `STRONGROOM_PIN` gives one.
@@ -287,25 +311,43 @@ impl Identity {
     }
 
     /// The first password of a token's first officer.
-    pub fn first_password(&self, name: &str) -> Result<Secret, Failure> {
+    #[cfg(unix)]
+    pub fn first_password(&self, slot: &SlotConfig) -> Result<Secret, Failure> {
         // Each descriptor is read only once: it is empty afterwards.
         let given = self.officers().or_else(|| self.own());
-        given.unwrap_or_else(|| self.officers_first_password(name))
+        given.unwrap_or_else(|| self.officers_first_password(slot))
     }
 
     /// The first officer's password for `strongroom init`, where --password-file is the first user's.
-    pub fn officers_first_password(&self, name: &str) -> Result<Secret, Failure> {
+    #[cfg(unix)]
+    pub fn officers_first_password(&self, slot: &SlotConfig) -> Result<Secret, Failure> {
         if let Some(given) = self.officers() {
             return given;
         }
-        let of_variable = variable("STRONGROOM_OFFICER_PASSWORD");
+        if let Some(password) = variable("STRONGROOM_OFFICER_PASSWORD") {
+            return Ok(password);
+        }
+        let name = &slot.default_officer;
+        if crate::ask::is_somebody_there() {
+            tell(format_args!(
+                "The token gets an administrator, the officer \"{name}\", who manages users, backups and the audit log, and \
+                 uses no keys.\n"
+            ));
+        }
         let instead = "STRONGROOM_OFFICER_PASSWORD, or give --officer-password-file";
-        of_variable.map_or_else(|| ask_new(&format!("Password for the officer {name}"), instead), Ok)
+        ask_new(&format!("Password for the officer {name}"), instead, password_lengths(slot))
     }
 
     /// A new password. `own`: the user changes their own password. Then the options and variables without `new` in
     /// their names hold the present one, and are not used here.
-    pub fn new_password(&self, file: Option<&Path>, name: &str, own: bool) -> Result<Secret, Failure> {
+    #[cfg(unix)]
+    pub fn new_password(
+        &self,
+        slot: &SlotConfig,
+        file: Option<&Path>,
+        name: &str,
+        own: bool,
+    ) -> Result<Secret, Failure> {
         if let Some(path) = file {
             return of_file(path);
         }
@@ -319,7 +361,8 @@ impl Identity {
         };
         let of_variable = variable("STRONGROOM_NEW_PASSWORD").or_else(present);
         let instead = "STRONGROOM_NEW_PASSWORD, or give --new-password-file";
-        of_variable.map_or_else(|| ask_new(&format!("New password for {name}"), instead), Ok)
+        of_variable
+            .map_or_else(|| ask_new(&format!("New password for {name}"), instead, password_lengths(slot)), Ok)
     }
 }
 

@@ -4,7 +4,7 @@ use crate::Run;
 use crate::ask;
 use crate::cluster::{PolicyName, activate_without_user, activated, label, policy, threshold};
 use crate::context::Context;
-use crate::identity::{Identity, variable};
+use crate::identity::{Identity, password_lengths, variable};
 use crate::output::{Answer, Failure, Outcome, tell};
 use crate::wording::{self, bad_length};
 use clap::ValueEnum;
@@ -13,7 +13,7 @@ use serde_json::json;
 use strongroom::config::ResetPolicy;
 use strongroom::crypto::Secret;
 use strongroom::error::Error;
-use strongroom::token::{Access, MAX_PIN_LENGTH, Role};
+use strongroom::token::{Access, Role};
 
 /// The officer's password comes from STRONGROOM_OFFICER_PASSWORD or --officer-password-file, the user's from
 /// STRONGROOM_PASSWORD or --password-file; what is not there is asked for.
@@ -34,6 +34,9 @@ pub struct Init {
     /// With `quorum`: how many officers reset a password together [default: 2].
     #[arg(long, value_name = "NUMBER", requires = "reset_policy", value_parser = threshold())]
     reset_threshold: Option<u32>,
+    /// Succeed without a change if the slot has a token already, whatever its label, users and reset policy are.
+    #[arg(long)]
+    skip_existing: bool,
 }
 
 const POLICIES: &str = "\
@@ -49,10 +52,36 @@ strongroom key create signing
 strongroom crypto sign signing --data \"a contract\" --out contract.sig
 strongroom crypto verify signing --data \"a contract\" --signature-path contract.sig";
 
+impl Init {
+    /// If the slot has a token: the answer for --skip-existing, else a failure.
+    fn existing(&self, context: &mut Context) -> Result<Option<Answer>, Failure> {
+        let token = context.token()?;
+        let Some(info) = token.info().ok().filter(|info| !info.serial.is_empty()) else { return Ok(None) };
+        let sentence = format!(
+            "The token {} in {} is active already; nothing was changed.",
+            info.label,
+            token.path().display()
+        );
+        if !self.skip_existing {
+            return Err(Failure::new(sentence).next(
+                "use it: `strongroom status` describes it. Scripts say --skip-existing. For a second token, add a [[slot]] to the \
+                 configuration.",
+            ));
+        }
+        Ok(Some(Answer::done(
+            sentence,
+            json!({ "label": info.label, "serial": info.serial, "skipped": true }),
+        )))
+    }
+}
+
 impl Run for Init {
     fn run(&self, context: &mut Context) -> Outcome {
         let slot = context.slot()?;
         let given_policy = policy(self.reset_policy, self.reset_threshold)?;
+        if let Some(answer) = self.existing(context)? {
+            return Ok(answer);
+        }
         if let (None, ResetPolicy::Quorum { threshold }) = (given_policy, slot.reset_policy) {
             return Err(Failure::new(format!(
                 "A token with reset policy quorum needs {threshold} officers first."
@@ -63,15 +92,20 @@ impl Run for Init {
         let (officer, user) = (&slot.default_officer, &slot.default_user);
         let identity = context.options.identity.clone();
         // Each password is checked before the next one is asked for, and before anything is made.
-        let fits = |password: Secret| match (slot.min_pin_length..=MAX_PIN_LENGTH).contains(&password.len()) {
+        let fits = |password: Secret| match password_lengths(&slot).contains(&password.len()) {
             true => Ok(password),
             false => Err(bad_length(slot.min_pin_length)),
         };
-        let officer_password = identity.officers_first_password(officer).and_then(fits)?;
+        let officer_password = identity.officers_first_password(&slot).and_then(fits)?;
         if let Some(quorum @ ResetPolicy::Quorum { .. }) = given_policy {
             return activate_without_user(context, &self.label, quorum, &officer_password);
         }
-        let password = identity.new_password(None, user, false).and_then(fits)?;
+        if ask::is_somebody_there() && !has_user_password(&identity) {
+            tell(format_args!(
+                "The crypto user \"{user}\" owns and uses keys. Programs give this password as their PIN.\n"
+            ));
+        }
+        let password = identity.new_password(&slot, None, user, false).and_then(fits)?;
         // The question comes after the passwords, so that input which was prepared for their prompts cannot answer it.
         let asks = slot.reset_policy == ResetPolicy::Keeps && !context.options.json && is_typing(&identity);
         let reset_policy = match given_policy {
@@ -95,9 +129,9 @@ impl Run for Init {
         library.logout(session)?;
         made?;
         let sentence = format!(
-            "The token {} is ready: {user} owns and uses keys, the officer {officer} manages users. Keep a copy of its seal \
-             key in a safe place.\nNext:\n{}",
+            "The token {} is ready: {user} owns and uses keys, the officer {officer} manages users.\n{}\nNext:\n{}",
             self.label,
+            wording::seal_advice(&slot.seal),
             NEXT.lines().map(|line| format!("  {line}\n")).collect::<String>()
         );
         let next: Vec<_> = NEXT.lines().collect();
@@ -111,9 +145,12 @@ impl Run for Init {
 
 /// Whether a person types at least one of the two passwords. A script that gives both is asked nothing, even at a terminal.
 fn is_typing(identity: &Identity) -> bool {
-    let has_user_password =
-        identity.gives_password(Some(Role::User), false) || variable("STRONGROOM_NEW_PASSWORD").is_some();
-    ask::is_somebody_there() && !(has_user_password && identity.gives_password(Some(Role::Officer), true))
+    ask::is_somebody_there()
+        && !(has_user_password(identity) && identity.gives_password(Some(Role::Officer), true))
+}
+
+fn has_user_password(identity: &Identity) -> bool {
+    identity.gives_password(Some(Role::User), false) || variable("STRONGROOM_NEW_PASSWORD").is_some()
 }
 
 /// An empty answer, or the end of the input, chooses the default.

@@ -6,13 +6,15 @@ mod logged_out;
 use crate::Run;
 use crate::context::{Context, Person};
 use crate::identity::{RoleName, ask, noun, of_file};
+use crate::ignored;
 use crate::login::terminal;
-use crate::output::{Answer, Failure, Outcome};
+use crate::output::{Answer, Failure, Outcome, notice};
 use crate::replicate;
 use crate::wording::user_unchanged;
 use serde::Serialize;
 use serde_json::json;
 use std::collections::HashMap;
+use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use strongroom::config::ResetPolicy;
 use strongroom::crypto::Secret;
@@ -24,6 +26,8 @@ use strongroom::token::{Part, Role};
 #[derive(clap::Subcommand)]
 pub enum Command {
     /// Everyone who can log in, and this host (AU). Needs no login.
+    ///
+    /// PASSWORD is `given` if an officer or `strongroom init` set it, and `own` once the user has changed it.
     List,
     /// Make a user. Needs an officer.
     ///
@@ -143,6 +147,7 @@ struct Row {
 }
 
 fn list(context: &mut Context) -> Outcome {
+    let is_for_terminal = !context.options.json && std::io::stdout().is_terminal();
     let token = context.ready_token()?;
     let quorum = matches!(token.reset_policy()?, ResetPolicy::Quorum { .. });
     let all = token.users()?;
@@ -180,6 +185,9 @@ fn list(context: &mut Context) -> Outcome {
     });
     let mut rows: Vec<_> = users.chain(host).collect();
     rows.sort_by(|a, b| a.username.cmp(&b.username));
+    if is_for_terminal && rows.iter().any(|row| row.password == "given") {
+        notice("\"given\": an officer or `strongroom init` set the password. `strongroom user change-password` makes it the user's own.".into());
+    }
     Ok(Answer::rows("users", rows))
 }
 
@@ -194,7 +202,8 @@ fn part(part: Part) -> &'static str {
 
 fn create(context: &mut Context, name: &str, role: Role, file: Option<&Path>) -> Outcome {
     let officer = context.officer(file.is_none())?;
-    let password = context.options.identity.new_password(file, name, false)?;
+    let slot = context.slot()?;
+    let password = context.options.identity.new_password(&slot, file, name, false)?;
     let token = context.ready_token()?;
     let id = token
         .create_user(officer.access(), name, role, &password)
@@ -278,13 +287,27 @@ fn change_password(
     destroy_objects: bool,
     end_logins: bool,
 ) -> Outcome {
+    if let Some(remote) = context.remote_slot()? {
+        let place = remote.place();
+        return Err(Failure::new(format!("The token of slot {} is at the service {place}, and a client cannot change a password.", remote.id))
+            .next("run this command on a host that has the token, as the service's account and with the service's configuration; add --user NAME to change that user's own password."));
+    }
     let own = whose(context, name)?;
     let (name, token) = match own {
-        Whose::Own(person) => return change_own(context, &person, file, end_logins),
+        Whose::Own(person) => {
+            ignored::unless(false, "--destroy-objects", "changing your own password keeps your objects");
+            return change_own(context, &person, file, end_logins);
+        }
         Whose::Of(name) => (name, context.ready_token()?),
     };
     let owns = token.user(&name)?.is_some_and(|user| user.role == Role::User);
-    if owns && !destroy_objects && token.reset_policy()? == ResetPolicy::Destroys {
+    let destroys = owns && token.reset_policy()? == ResetPolicy::Destroys;
+    ignored::unless(
+        destroys,
+        "--destroy-objects",
+        "only the reset policy destroys removes a crypto user's objects",
+    );
+    if destroys && !destroy_objects {
         return Err(Failure::new(format!(
             "The reset policy is destroys: with a new password by an officer {name} loses all private objects; \
              nothing was changed."
@@ -292,7 +315,8 @@ fn change_password(
         .next(format!("`strongroom user unlock {name}` ends a lock and keeps them; --destroy-objects goes on.")));
     }
     let officer = context.officer(file.is_none())?;
-    let password = context.options.identity.new_password(file, &name, false)?;
+    let slot = context.slot()?;
+    let password = context.options.identity.new_password(&slot, file, &name, false)?;
     let ended = token
         .give_password(officer.access(), &name, &password, end_logins)
         .map_err(|error| user_unchanged(context, error, &format!("{name} has no new password")))?;
@@ -366,7 +390,7 @@ fn change_own(context: &mut Context, person: &Person, file: Option<&Path>, end_l
     if !end_logins && context.ready_token()?.user(&name)?.is_some_and(|user| user.given) {
         logged_out::confirm(&name, &logged_out::programs(context))?;
     }
-    let new = identity.new_password(file, &name, true)?;
+    let new = identity.new_password(&context.slot()?, file, &name, true)?;
     // With the name in front, a colon in a password belongs to the password.
     let named = |password: &Secret| Secret::from([name.as_bytes(), b":", password].concat());
     let ended = context

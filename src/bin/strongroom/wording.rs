@@ -23,6 +23,11 @@ pub fn seal(config: &SealConfig) -> String {
     }
 }
 
+/// Says what to keep besides the token's file.
+pub fn seal_advice(config: &SealConfig) -> String {
+    format!("Keep a copy of its seal {} in a safe place: the token does not open without it.", seal(config))
+}
+
 /// Explains the token's errors about a change of a user. `unchanged` says what stayed as it was.
 pub fn user_unchanged(context: &mut Context, error: Error, unchanged: &str) -> Failure {
     match error {

@@ -7,10 +7,11 @@ use crate::draft::{Contents, write_new};
 use crate::identity::{ask, ask_new, of_file, variable};
 use crate::output::{Answer, Failure, Outcome};
 use serde_json::json;
-use std::fs;
 use std::path::PathBuf;
+use strongroom::config::password_in;
 use strongroom::crypto::Secret;
 use strongroom::token::backup::{Recipient, RecoveryKey, SHORTEST_PASSPHRASE, Secrets, new_recovery_key};
+use strongroom_client::text::read_small;
 
 const VARIABLE: &str = "STRONGROOM_BACKUP_PASSPHRASE";
 const PROMPT: &str = "Passphrase of the backup";
@@ -35,7 +36,7 @@ impl For {
             None if !recipients.is_empty() => None,
             None => match variable(VARIABLE) {
                 Some(words) => Some(words),
-                None => Some(ask_new(PROMPT, &instead("--recipient"))?),
+                None => Some(ask_new(PROMPT, &instead("--recipient"), SHORTEST_PASSPHRASE..=usize::MAX)?),
             },
         };
         if let Some(words) = passphrase {
@@ -82,7 +83,7 @@ impl With {
         match (&self.recovery_key, &self.passphrase_file) {
             (Some(path), _) => {
                 let next = "give the file that `strongroom backup recovery-key generate` made.";
-                let text = fs::read(path).map(Secret::from);
+                let text = read_small(path).map(|bytes| Secret::from(password_in(bytes)));
                 let text = text.map_err(|e| Failure::new(format!("{}: {e}.", path.display())).next(next))?;
                 Secrets::from_key_file(&text)
                     .map_err(|_| Failure::new(format!("{} is no recovery key.", path.display())).next(next))
