@@ -9,7 +9,7 @@ use super::name_lookup::Names;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
-use strongroom::config::ClusterConfig;
+use strongroom::config::{ClusterConfig, password_in};
 use tokio_stream::StreamExt;
 use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
@@ -124,8 +124,7 @@ impl Engine {
     async fn log_in(&mut self) -> Result<()> {
         self.token = None;
         let Some((name, file)) = &self.user else { return Ok(()) };
-        let password = read(file)?;
-        let password = String::from_utf8_lossy(&password).trim_end_matches(['\n', '\r']).to_owned();
+        let password = String::from_utf8_lossy(&password_in(read(file)?)).into_owned();
         let request = AuthenticateRequest { name: name.clone(), password };
         let answer: std::result::Result<AuthenticateResponse, Status> =
             self.ask("/etcdserverpb.Auth/Authenticate", request).await?;

@@ -2,6 +2,7 @@
 
 use crate::Run;
 use crate::context::Context;
+use crate::identity::of_file;
 use crate::output::{Answer, Failure, Outcome, moment};
 use crate::wording::{seal as described, user_unchanged};
 use serde::Serialize;
@@ -9,7 +10,6 @@ use serde_json::json;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use strongroom::config::{PassphraseSource, SealConfig};
-use strongroom::crypto::Secret;
 use strongroom::error::Error;
 use strongroom::token::SealState;
 
@@ -121,6 +121,12 @@ fn status(context: &mut Context) -> Outcome {
 }
 
 fn add(context: &mut Context, config: &SealConfig) -> Outcome {
+    // The token reads the file itself. This refuses an empty one, and warns of white space. A pipe can be read only once.
+    if let SealConfig::Passphrase(PassphraseSource::File(path)) = config
+        && path.is_file()
+    {
+        of_file(path)?;
+    }
     let officer = context.officer(false)?;
     let number = context.ready_token()?.add_seal(officer.access(), config).map_err(|error| {
         let failure = user_unchanged(context, error, "No seal was added");
@@ -156,20 +162,13 @@ fn remove(context: &mut Context, number: u32, force: bool) -> Outcome {
     Ok(Answer::done(sentence, json!({ "number": number })))
 }
 
-fn new_passphrase(path: &Path) -> Result<Secret, Failure> {
-    std::fs::read(path).map(|bytes| Secret::from(strongroom::config::password_in(bytes))).map_err(|e| {
-        Failure::new(format!("No new passphrase: {}: {e}; nothing was changed.", path.display()))
-            .next("name a file you can read.")
-    })
-}
-
 fn rotate(context: &mut Context, new: Option<&Path>) -> Outcome {
     let config = context.slot()?.seal;
     if new.is_some() && !matches!(config, SealConfig::Passphrase(_)) {
         return Err(Failure::usage(format!("No passphrase opens this token, but a {}.", described(&config)))
             .next("leave --new-passphrase-file out."));
     }
-    let new = new.map(new_passphrase).transpose()?;
+    let new = new.map(of_file).transpose()?;
     let officer = context.officer(false)?;
     let rotated = context.ready_token()?.rotate_seal(officer.access(), new).map_err(|error| {
         let failure = user_unchanged(context, error, "The seal was not exchanged");
