@@ -5,12 +5,13 @@ use super::secrets::With;
 use super::{NOBODY, named, unusable};
 use crate::Run;
 use crate::context::Context;
-use crate::output::{Answer, Failure, Outcome};
+use crate::output::{Answer, Failure, Outcome, quoted};
 use crate::pem;
 use crate::progress::Progress;
 use serde_json::json;
 use std::path::{Path, PathBuf};
 use strongroom::error::Error;
+use strongroom::token::Token;
 use strongroom::token::backup::{BackupFile, Cluster, Merged, Restored, ReturnedObject, Terms, What, id_of};
 
 #[derive(clap::Args)]
@@ -75,7 +76,12 @@ impl Run for Restore {
             _ => Cluster::Unsaid,
         };
         let terms = Terms { force: self.force, audit_key, cluster, unknown: self.with_unknown };
-        let made = BackupFile::open(file).map_err(failed)?.header.made;
+        let header = BackupFile::open(file).map_err(failed)?.header;
+        // Before any password is read: the officer's password of the backup's token would count as a wrong one here.
+        if is_of_another_token(token, &header.token) {
+            return Err(another_token(file, token.path()));
+        }
+        let made = header.made;
         let secret = self.secret.read()?;
         let officer = match token.is_made() {
             true => {
@@ -97,6 +103,24 @@ impl Run for Restore {
             (false, false) => restore_answer(restored, token.path().display()),
         })
     }
+}
+
+/// Whether there is a token, and it is not the one with this id. A serial number is the beginning of the id.
+fn is_of_another_token(token: &Token, id: &str) -> bool {
+    token.is_made() && token.info().is_ok_and(|info| !id.replace('-', "").starts_with(&info.serial))
+}
+
+fn another_token(backup: &Path, token: &Path) -> Failure {
+    let (files, aside) = (quoted(token), quoted(&token.with_file_name("previous-token")));
+    Failure::new(format!(
+        "{} is a backup of another token than {}, which is never overwritten; nothing was restored.",
+        backup.display(),
+        token.display()
+    ))
+    .next(format!(
+        "a restore creates the token itself, and needs no `init`. If no program uses the present token, move it aside and run \
+         this command again: `mkdir {aside} && mv {files}* {aside}`. To keep both, restore into another [[slot]]."
+    ))
 }
 
 /// The failure for a present token that cannot be opened, so that no officer can log in to restore over it.
