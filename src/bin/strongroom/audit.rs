@@ -28,7 +28,7 @@ fn events() -> Vec<PossibleValue> {
 
 #[derive(clap::Args)]
 pub struct Wanted {
-    /// Not before: 2026-11-28, 2026-11-28T02:00:00Z, or how long ago: 30min, 12h, 7d.
+    /// Not before, in UTC: today, yesterday, 2026-11-28, 2026-11-28T02:00:00Z, or how long ago: 30min, 12h, 7d.
     #[arg(long)]
     since: Option<String>,
     /// Only this event. The names with CN_ are those of AWS CloudHSM.
@@ -148,13 +148,27 @@ fn public_key(token: &Token) -> Result<[u8; 32], Failure> {
     })
 }
 
+/// Reads a time. Days begin at midnight UTC, as every time in the audit log is in UTC.
 fn moment(text: &str) -> Result<SystemTime, Failure> {
-    let ago = humantime::parse_duration(text).ok().and_then(|ago| SystemTime::now().checked_sub(ago));
-    // A day begins at midnight, UTC like every time here.
-    let day = || humantime::parse_rfc3339(&format!("{text}T00:00:00Z")).ok();
-    ago.or_else(|| humantime::parse_rfc3339_weak(text).ok()).or_else(day).ok_or_else(|| {
+    const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+    let (now, trimmed) = (SystemTime::now(), text.trim());
+    let today = || humantime::parse_rfc3339(&format!("{}T00:00:00Z", time(now).get(..10)?)).ok();
+    let ago = |text: &str| now.checked_sub(humantime::parse_duration(text).ok()?);
+    // The time of day, or its seconds, may be left out.
+    let absolute = || {
+        let without_zone = trimmed.trim_end_matches('Z');
+        let forms = [trimmed.to_owned(), format!("{without_zone}:00"), format!("{trimmed}T00:00:00")];
+        forms.iter().find_map(|form| humantime::parse_rfc3339_weak(form).ok())
+    };
+    let moment = match trimmed.to_ascii_lowercase().as_str() {
+        "now" => Some(now),
+        "today" => today(),
+        "yesterday" => today().and_then(|today| today.checked_sub(DAY)),
+        _ => ago(trimmed.trim_end_matches(" ago")).or_else(absolute),
+    };
+    moment.ok_or_else(|| {
         Failure::usage(format!(
-            "{text} is no time: 2026-11-28, 2026-11-28T02:00:00Z, or 12h for twelve hours ago."
+            "{text} is no time: today, yesterday, 2026-11-28, 2026-11-28T02:00:00Z, or 12h for twelve hours ago."
         ))
     })
 }
