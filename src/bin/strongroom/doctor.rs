@@ -22,11 +22,13 @@ mod services;
 
 use crate::Run;
 use crate::context::Context;
-use crate::output::{Answer, Failure, Outcome};
+use crate::output::{self, Answer, Failure, Outcome};
 use serde::Serialize;
+use serde_json::json;
 use std::fs::File;
 use std::io::Write;
 use std::path::Path;
+use strongroom::error::printable;
 
 #[derive(clap::Args)]
 pub struct Doctor {
@@ -126,8 +128,11 @@ impl Run for Doctor {
         let findings = self.findings(context)?;
         let wrong: Vec<Finding> = findings.iter().filter(|f| f.state == State::Wrong).cloned().collect();
         let all = findings.len();
-        let people = findings.iter().flat_map(lines).collect();
-        let answer = Answer::rows_for_people("findings", findings, people);
+        let people: Vec<Line> = findings.iter().flat_map(lines).collect();
+        let answer = match output::has_colours() {
+            true => Answer::bytes(coloured_table(&people), json!({ "findings": findings })),
+            false => Answer::rows_for_people("findings", findings, people),
+        };
         if wrong.is_empty() {
             return Ok(answer);
         }
@@ -152,6 +157,24 @@ struct Line {
     check: String,
     state: Option<State>,
     found: String,
+}
+
+/// The table, with `wrong` in red and `look` in yellow. The colours are added last, because a table escapes control characters.
+fn coloured_table(lines: &[Line]) -> Vec<u8> {
+    let table = Answer::rows("findings", lines.iter().collect()).for_people();
+    let mut rows: Vec<String> =
+        String::from_utf8_lossy(&table).lines().map(|row| format!("{row}\n")).collect();
+    for (row, line) in rows.iter_mut().skip(1).zip(lines) {
+        let (word, colour) = match line.state {
+            Some(State::Wrong) => ("wrong", "1;31"),
+            Some(State::Look) => ("look", "1;33"),
+            _ => continue,
+        };
+        if let Some((check, rest)) = row.split_at_checked(printable(&line.check).len()) {
+            *row = format!("{check}{}", rest.replacen(word, &format!("\x1b[{colour}m{word}\x1b[0m"), 1));
+        }
+    }
+    rows.concat().into_bytes()
 }
 
 fn lines(finding: &Finding) -> Vec<Line> {

@@ -13,7 +13,7 @@ use crate::meant;
 use serde::Serialize;
 use serde_json::{Value, json};
 use std::fmt::Display;
-use std::io::{ErrorKind, Write};
+use std::io::{ErrorKind, IsTerminal, Write};
 use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Mutex;
@@ -183,15 +183,15 @@ fn table(rows: &[Value]) -> String {
 }
 
 /// What each command that an answer names must repeat: --config and --slot, if this one has them.
-static SAME_TOKEN: Mutex<String> = Mutex::new(String::new());
+static SAME_TOKEN: Mutex<Vec<(&str, String)>> = Mutex::new(Vec::new());
 
 /// Commands for another slot, or another host.
 const OTHERS: [&str; 2] = ["cluster join", "cluster clone"];
 
 /// From now on, commands in answers are for this configuration and slot.
 pub fn name_token(config: Option<&Path>, slot: Option<u64>) {
-    let config = config.map(|path| format!(" --config {}", quoted(path)));
-    let slot = slot.map(|slot| format!(" --slot {slot}"));
+    let config = config.map(|path| ("--config", quoted(path)));
+    let slot = slot.map(|slot| ("--slot", slot.to_string()));
     *locked(&SAME_TOKEN) = [config, slot].into_iter().flatten().collect();
 }
 
@@ -205,7 +205,11 @@ fn for_same_token(text: String) -> String {
         let first = parts.next().unwrap_or_default().to_owned();
         parts.fold(first, |text, part| {
             let is_other = OTHERS.iter().any(|other| part.starts_with(other));
-            format!("{text}{begins}{} {part}", if is_other { "" } else { &options })
+            let arguments = part.split(['`', '\n']).next().unwrap_or_default();
+            let is_missing = |name: &str| !is_other && !arguments.split([' ', '=']).any(|word| word == name);
+            let missing = options.iter().filter(|(name, _)| is_missing(name));
+            let added = missing.fold(String::new(), |added, (name, value)| format!("{added} {name} {value}"));
+            format!("{text}{begins}{added} {part}")
         })
     })
 }
@@ -233,6 +237,12 @@ impl Failure {
     /// For a command line that makes no sense.
     pub fn usage(what: impl Into<String>) -> Failure {
         Failure { code: 2, ..Failure::new(what) }
+    }
+
+    /// Only an exit code, for a command that has shown its failures itself.
+    #[cfg(unix)]
+    pub fn reported() -> Failure {
+        Failure::new("")
     }
 
     /// Sets another exit code, such as monitors expect.
@@ -345,6 +355,7 @@ pub fn show(outcome: &Outcome, json: bool) -> ExitCode {
             }
             exit_code(0)
         }
+        Err(failure) if failure.what.is_empty() => exit_code(failure.code),
         Err(failure) => {
             let is_printed = match (json, &failure.shown) {
                 (true, _) => show_line(failure.for_programs(&reasons)),
@@ -418,6 +429,13 @@ pub fn print_part(bytes: &[u8]) -> Result<(), Failure> {
     let mut out = std::io::stdout().lock();
     out.write_all(bytes)
         .map_err(|error| Failure::new(format!("The result is not complete: standard output: {error}.")))
+}
+
+/// Whether standard output may have colours (<https://no-color.org>). Windows' classic console would show their codes.
+pub fn has_colours() -> bool {
+    let is_set = |name| std::env::var_os(name).is_some_and(|value| !value.is_empty());
+    let is_capable = std::env::var("TERM").is_ok_and(|name| name != "dumb") || is_set("WT_SESSION");
+    std::io::stdout().is_terminal() && is_capable && !is_set("NO_COLOR")
 }
 
 /// Writes to standard error, for people. If nobody can read it, the command goes on.
