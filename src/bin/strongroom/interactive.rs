@@ -3,7 +3,7 @@
 
 use crate::context::{Context, Options};
 use crate::output::{self, Answer, Failure, Outcome};
-use crate::{Arguments, Run};
+use crate::{Arguments, Run, ask};
 use clap::CommandFactory;
 use rustyline::completion::{Completer, Pair};
 use rustyline::error::ReadlineError;
@@ -13,9 +13,13 @@ use rustyline::history::FileHistory;
 use rustyline::validate::Validator;
 use rustyline::{Config, Editor, Helper};
 use std::path::PathBuf;
+use std::process::ExitCode;
 use strongroom::config;
 
 #[derive(clap::Args)]
+#[command(
+    after_help = "With commands from a pipe or a file, all lines run, and the exit code is 1 if any of them failed."
+)]
 pub struct Interactive {
     /// Keep no history.
     #[arg(long)]
@@ -118,6 +122,7 @@ impl Run for Interactive {
             let _ = editor.load_history(path);
         }
         let base = context.options.clone();
+        let mut any_failed = false;
         loop {
             match editor.readline(&prompt(context)) {
                 Ok(line) => {
@@ -125,9 +130,8 @@ impl Run for Interactive {
                     if words.as_ref().is_some_and(|words| may_be_kept(words)) {
                         let _ = editor.add_history_entry(&line);
                     }
-                    if !run_line(context, &base, words) {
-                        break;
-                    }
+                    let Some(code) = run_line(context, &base, words) else { break };
+                    any_failed |= code != ExitCode::SUCCESS;
                 }
                 // Control-C discards the line, control-D ends the program.
                 Err(ReadlineError::Interrupted) => {}
@@ -139,7 +143,8 @@ impl Run for Interactive {
             // A user whose history cannot be written works without it.
             let _ = editor.save_history(path);
         }
-        Ok(Answer::silence())
+        // A person at the prompt has seen each failure. A script has only the exit code.
+        if any_failed && !ask::is_somebody_there() { Err(Failure::reported()) } else { Ok(Answer::silence()) }
     }
 }
 
@@ -150,15 +155,14 @@ fn built() -> clap::Command {
     command
 }
 
-/// Runs one line. Returns whether to read another.
-fn run_line(context: &mut Context, base: &Options, words: Option<Vec<String>>) -> bool {
+/// Runs one line. Returns its exit code, or `None` if it ends the interactive mode.
+fn run_line(context: &mut Context, base: &Options, words: Option<Vec<String>>) -> Option<ExitCode> {
     let Some(words) = words else {
-        output::show(&Err(Failure::usage("A quotation mark is not closed.")), base.json);
-        return true;
+        return Some(output::show(&Err(Failure::usage("A quotation mark is not closed.")), base.json));
     };
     match words.first().map(String::as_str) {
-        None => return true,
-        Some("exit" | "quit") => return false,
+        None => return Some(ExitCode::SUCCESS),
+        Some("exit" | "quit") => return None,
         Some(_) => {}
     }
     let words: Vec<_> = words.into_iter().skip_while(|word| word == "strongroom").collect();
@@ -166,11 +170,10 @@ fn run_line(context: &mut Context, base: &Options, words: Option<Vec<String>>) -
         Ok(arguments) => {
             context.options = merged(base, arguments.options.clone());
             output::name_token(context.options.config.as_deref(), context.options.slot);
-            output::show(&command_outcome(&arguments, context, base), context.options.json);
+            Some(output::show(&command_outcome(&arguments, context, base), context.options.json))
         }
-        Err(error) => drop(output::show_usage(error, &words, base.json)),
+        Err(error) => Some(output::show_usage(error, &words, base.json)),
     }
-    true
 }
 
 fn command_outcome(arguments: &Arguments, context: &mut Context, base: &Options) -> Outcome {
