@@ -1,6 +1,8 @@
 //! What people meet on their first day: a token in one step, commands without a user's name, paths and configurations
 //! as people write them, and messages that say what happened.
 
+#[path = "first_day/commands.rs"]
+mod commands;
 mod vault;
 
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
@@ -42,69 +44,6 @@ fn a_token_in_one_step_and_the_commands_it_names() {
     let short = fresh(other.path(), "STRONGROOM_PASSWORD=1 strongroom init");
     assert_eq!(short.status.code(), Some(1));
     assert!(fresh(other.path(), "strongroom init").status.success());
-}
-
-/// Runs a line that must succeed, and returns what it printed.
-fn succeeds(home: &Path, line: &str) -> String {
-    let ran = fresh(home, line);
-    assert!(ran.status.success(), "{line}: {}", words(&ran));
-    words(&ran)
-}
-
-/// Runs a line that must fail with this exit code, and returns what it printed.
-fn fails(home: &Path, code: i32, line: &str) -> String {
-    let ran = fresh(home, line);
-    assert_eq!(ran.status.code(), Some(code), "{line}: {}", words(&ran));
-    words(&ran)
-}
-
-/// A home with a token, and the keys `signing` and `data`.
-fn home_with_keys() -> tempfile::TempDir {
-    let home = tempfile::tempdir().expect("folder");
-    succeeds(
-        home.path(),
-        "strongroom init && strongroom key create signing && strongroom key create data --type AES-256",
-    );
-    home
-}
-
-#[test]
-fn public_files_follow_the_umask_and_secret_files_do_not() {
-    let home = home_with_keys();
-    let outputs = [
-        ("key export signing", true),
-        ("certificate self-sign signing", true),
-        ("certificate request signing", true),
-        ("crypto sign signing --data x", true),
-        ("crypto encrypt data --data x", true),
-        // Reads the file of the line before.
-        ("crypto decrypt data 4", false),
-        ("audit export", false),
-        ("backup recovery-key generate", false),
-    ];
-    for (umask, public_mode) in [("022", 0o644), ("007", 0o660)] {
-        for (name, (command, is_public)) in outputs.iter().enumerate() {
-            succeeds(home.path(), &format!("umask {umask}; rm -f {name}; strongroom {command} --out {name}"));
-            let mode = home.path().join(name.to_string()).metadata().expect("the file").mode() & 0o777;
-            assert_eq!(mode, if *is_public { public_mode } else { 0o600 }, "{command}, umask {umask}");
-        }
-    }
-}
-
-#[test]
-fn an_existing_output_file_is_kept_or_reported_as_overwritten() {
-    let home = home_with_keys();
-    let (home, file) = (home.path(), home.path().join("file"));
-    succeeds(home, "echo old >file; chmod 640 file");
-    for command in ["key export signing", "audit export", "backup recovery-key generate"] {
-        let said = fails(home, 1, &format!("strongroom {command} --out file"));
-        assert!(said.contains("file exists already") && !said.contains("os error"), "{said}");
-    }
-    assert_eq!(std::fs::read(&file).expect("the file"), b"old\n");
-    assert!(fails(home, 1, "strongroom key export signing --out no/file").contains("folder does not exist"));
-    assert!(succeeds(home, "strongroom crypto sign signing --data x --out file").contains("overwritten"));
-    assert_eq!(file.metadata().expect("the file").mode() & 0o777, 0o640);
-    assert!(!succeeds(home, "strongroom crypto sign signing --data x --out new").contains("overwritten"));
 }
 
 #[test]

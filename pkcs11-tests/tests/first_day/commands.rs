@@ -1,0 +1,325 @@
+//! Output files, prompts, lists and password files of the everyday commands.
+
+use super::{fresh, words};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+/// Runs a line that must succeed, and returns what it printed.
+fn succeeds(home: &Path, line: &str) -> String {
+    let ran = fresh(home, line);
+    assert!(ran.status.success(), "{line}: {}", words(&ran));
+    words(&ran)
+}
+
+/// Runs a line that must fail with this exit code, and returns what it printed.
+fn fails(home: &Path, code: i32, line: &str) -> String {
+    let ran = fresh(home, line);
+    assert_eq!(ran.status.code(), Some(code), "{line}: {}", words(&ran));
+    words(&ran)
+}
+
+/// A home without a token, in which logins are quick.
+fn empty_home() -> tempfile::TempDir {
+    let home = tempfile::tempdir().expect("folder");
+    let folder = home.path().join(".config/strongroom");
+    std::fs::create_dir_all(&folder).expect("folder");
+    let config = "[[slot]]\npath = \"~/.local/share/strongroom/token-0.db\"\nkdf = { memory_kib = 8192, passes = 1 }\n";
+    std::fs::write(folder.join("config.toml"), config).expect("file");
+    home
+}
+
+/// A home with a token, and the keys `signing` and `data`.
+fn home_with_keys() -> tempfile::TempDir {
+    let home = empty_home();
+    succeeds(
+        home.path(),
+        "strongroom init && strongroom key create signing && strongroom key create data --type AES-256",
+    );
+    home
+}
+
+#[test]
+fn public_files_follow_the_umask_and_secret_files_do_not() {
+    let home = home_with_keys();
+    let outputs = [
+        ("key export signing", true),
+        ("certificate self-sign signing", true),
+        ("certificate request signing", true),
+        ("crypto sign signing --data x", true),
+        ("crypto encrypt data --data x", true),
+        // Reads the file of the line before.
+        ("crypto decrypt data 4", false),
+        ("audit export", false),
+        ("backup recovery-key generate", false),
+    ];
+    for (umask, public_mode) in [("022", 0o644), ("007", 0o660)] {
+        for (name, (command, is_public)) in outputs.iter().enumerate() {
+            succeeds(home.path(), &format!("umask {umask}; rm -f {name}; strongroom {command} --out {name}"));
+            let mode = home.path().join(name.to_string()).metadata().expect("the file").mode() & 0o777;
+            assert_eq!(mode, if *is_public { public_mode } else { 0o600 }, "{command}, umask {umask}");
+        }
+    }
+}
+
+#[test]
+fn an_existing_output_file_is_kept_or_reported_as_overwritten() {
+    let home = home_with_keys();
+    let (home, file) = (home.path(), home.path().join("file"));
+    succeeds(home, "echo old >file; chmod 640 file");
+    for command in ["key export signing", "audit export", "backup recovery-key generate"] {
+        let said = fails(home, 1, &format!("strongroom {command} --out file"));
+        assert!(said.contains("file exists already") && !said.contains("os error"), "{said}");
+    }
+    assert_eq!(std::fs::read(&file).expect("the file"), b"old\n");
+    assert!(fails(home, 1, "strongroom key export signing --out no/file").contains("folder does not exist"));
+    assert!(succeeds(home, "strongroom crypto sign signing --data x --out file").contains("overwritten"));
+    assert_eq!(file.metadata().expect("the file").mode() & 0o777, 0o640);
+    assert!(!succeeds(home, "strongroom crypto sign signing --data x --out new").contains("overwritten"));
+}
+
+/// Runs a line at a terminal, which `script` provides, with these lines typed ahead. Returns what the terminal shows.
+fn at_a_terminal(home: &Path, typed: &str, line: &str) -> String {
+    let ran = fresh(home, &format!("printf '{typed}' | TERM=xterm script -qec '{line}' /dev/null"));
+    words(&ran)
+}
+
+fn json(home: &Path, line: &str) -> serde_json::Value {
+    let answer: serde_json::Value = serde_json::from_slice(&fresh(home, line).stdout).expect("JSON");
+    answer["data"].clone()
+}
+
+#[test]
+fn init_explains_its_prompts_and_asks_again_after_a_mistake() {
+    let home = empty_home();
+    let home = home.path();
+    let typed = r"x\nofficer1\nofficer2\nofficer1\nofficer1\ny\nuser1234\nuser1234\n\n";
+    let shown = at_a_terminal(
+        home,
+        typed,
+        "env -u STRONGROOM_OFFICER_PASSWORD -u STRONGROOM_PASSWORD strongroom init",
+    );
+    let seal = format!("{}/.local/share/strongroom/token-0.seal", home.display());
+    let expected = [
+        "who manages users",
+        "Password for the officer so:",
+        "too short",
+        "again:",
+        "not the same",
+        "owns and uses keys",
+        "too short",
+        "is ready",
+        &seal,
+    ];
+    expected
+        .iter()
+        .fold(&*shown, |rest, part| rest.split_once(part).unwrap_or_else(|| panic!("{part}: {shown}")).1);
+    succeeds(home, "STRONGROOM_PASSWORD=user1234 strongroom key list");
+    assert!(at_a_terminal(home, "", "strongroom user list").contains("an officer or `strongroom init` set"));
+    let again = fails(home, 1, "strongroom init");
+    assert!(again.contains("--skip-existing") && !again.contains("C_InitToken"), "{again}");
+    assert_eq!(json(home, "strongroom init --skip-existing --json")["skipped"], true);
+    succeeds(home, "STRONGROOM_PASSWORD=user1234 strongroom key list");
+}
+
+#[test]
+fn verify_recognises_der_and_needs_no_password() {
+    let home = home_with_keys();
+    let home = home.path();
+    // The officer's password stays in the environment: it is no reason to ask for the user's.
+    let verify = "env -u STRONGROOM_PASSWORD strongroom crypto verify signing --signature-path";
+    for (format, other) in [("der", "raw"), ("raw", "der")] {
+        succeeds(
+            home,
+            &format!("strongroom crypto sign signing --data x --signature-format {format} --out s"),
+        );
+        succeeds(home, &format!("{verify} s --data x"));
+        assert!(fails(home, 1, &format!("{verify} s --data y")).contains("CKR_SIGNATURE_INVALID"));
+        assert!(fails(home, 1, &format!("{verify} s --data x --signature-format {other}")).contains("DER"));
+    }
+}
+
+#[test]
+fn a_restore_after_init_names_a_step_that_works_and_tries_no_password() {
+    let (old, new) = (home_with_keys(), empty_home());
+    let backup = format!("{0}/backup --passphrase-file {0}/words", old.path().display());
+    let created = succeeds(
+        old.path(),
+        &format!("echo 'a long passphrase ' >words; strongroom backup create --out {backup}"),
+    );
+    assert!(created.contains("white space"), "{created}");
+    succeeds(new.path(), "STRONGROOM_OFFICER_PASSWORD=another1 strongroom init");
+    let restore = format!("strongroom backup restore {backup}");
+    let said = fails(new.path(), 1, &restore);
+    assert!(said.contains("strongroom/token-0.db") && !said.contains("backup list"), "{said}");
+    let users = json(new.path(), "strongroom user list --json");
+    assert!(users["users"].as_array().expect("users").iter().all(|user| user["failures"] == 0), "{users}");
+    let step = said.split('`').find(|part| part.starts_with("mkdir")).expect("a command");
+    succeeds(new.path(), &format!("{step} && {restore} && strongroom key info signing"));
+}
+
+#[test]
+fn what_key_list_prints_is_valid_input() {
+    let home = home_with_keys();
+    let home = home.path();
+    let algorithms =
+        "P-384 brainpoolP256r1 RSA-2048 Ed448 X448 ML-DSA-44 ML-KEM-512 SLH-DSA-SHA2-128f AES-128 HMAC";
+    let lines = format!("for type in {algorithms}; do echo key create Some-$type --type $type; done");
+    succeeds(
+        home,
+        &format!("(echo login user; {lines}; echo key create short --id 01) | strongroom interactive"),
+    );
+    let found = json(home, "strongroom key list some --json");
+    let found = found["keys"].as_array().expect("keys");
+    assert_eq!(found.len(), 18, "two halves of eight pairs, and two secret keys");
+    for key in found {
+        assert_eq!(key["label"], format!("Some-{}", key["algorithm"].as_str().expect("algorithm")));
+    }
+    let signing = &json(home, "strongroom key list sign --json")["keys"][0];
+    assert_eq!((&signing["type"], &signing["algorithm"]), (&"ec".into(), &"P-256".into()));
+    let key_id = signing["key_id"].as_str().expect("CKA_ID");
+    assert_eq!(json(home, &format!("strongroom key info {key_id} --json"))["id"], signing["id"]);
+    let short = succeeds(home, "strongroom key list short");
+    assert_eq!(short.matches(" 0x01\n").count(), 2, "{short}");
+    succeeds(home, "strongroom crypto sign 0x01 --data x");
+    fails(home, 1, "strongroom key delete 01 --yes");
+    let shown = at_a_terminal(home, "", "strongroom key list sign");
+    let rows: Vec<_> = shown.lines().skip(1).collect();
+    assert!(
+        matches!(rows[..], [row] if ["pair", "P-256", key_id].iter().all(|cell| row.contains(cell))),
+        "{shown}"
+    );
+}
+
+#[test]
+fn a_label_that_is_taken_has_a_way_out() {
+    let home = home_with_keys();
+    let home = home.path();
+    let id =
+        json(home, "strongroom key create signing --type prime256v1 --skip-existing --json")["id"].clone();
+    assert_eq!(json(home, "strongroom key info signing --json")["id"], id);
+    assert!(fails(home, 1, "strongroom key create signing --type P-384 --skip-existing").contains("P-256"));
+    assert!(at_a_terminal(home, r"no\n", "strongroom key create signing").contains("No key was made"));
+    // A script that does not ask for it gets a second key, as before.
+    succeeds(home, "strongroom key create signing");
+    let id = id.as_str().expect("id");
+    for command in ["key info signing", "key export signing", "crypto sign signing --data x"] {
+        let said = fails(home, 1, &format!("strongroom {command}"));
+        assert!(said.contains(id) && said.contains("key delete ID --with-public"), "{said}");
+    }
+    succeeds(
+        home,
+        &format!("strongroom key delete {id} --with-public --yes && strongroom key export signing"),
+    );
+}
+
+#[test]
+fn piped_lines_that_fail_make_the_interactive_mode_fail() {
+    let home = empty_home();
+    for line in ["key info nosuch", "nosuch", "explain \"open"] {
+        let ran = fresh(
+            home.path(),
+            &format!("printf '{line}\\nexplain 160\\nquit\\n' | strongroom interactive --json"),
+        );
+        assert_eq!(ran.status.code(), Some(1), "{line}");
+        assert_eq!(words(&ran).lines().count(), 2, "one answer for each line: {}", words(&ran));
+    }
+    succeeds(home.path(), r"printf 'explain 160\n\nhelp\n' | strongroom interactive");
+}
+
+#[test]
+fn since_takes_days_by_name_and_the_times_of_the_log() {
+    let home = empty_home();
+    let home = home.path();
+    succeeds(home, "strongroom init");
+    let since = |time: &str| succeeds(home, &format!("strongroom audit list --since '{time}'"));
+    let all = since("yesterday");
+    let time = |line: &str| line.split_whitespace().nth(1).expect("a time").to_owned();
+    let (first, second) = (all.lines().next().expect("an entry"), all.lines().nth(1).expect("an entry"));
+    assert!(first.trim_start().starts_with("1 "), "{all}");
+    assert!(since(&time(second)).starts_with(second));
+    assert!(since(&time(first)[..16].replace('T', " ")).starts_with(first));
+    // The login of this command is of today, also just after midnight.
+    assert!(!since("today").is_empty());
+    fails(home, 2, "strongroom audit list --since someday");
+}
+
+#[test]
+fn doctor_has_colours_only_at_a_terminal() {
+    let home = empty_home();
+    std::fs::write(home.path().join("c.toml"), "log = \"/nosuch/strongroom.log\"\n").expect("file");
+    let doctor = "strongroom --config c.toml doctor --quick";
+    let coloured = at_a_terminal(home.path(), "", doctor);
+    assert!(coloured.contains("\x1b[1;31mwrong\x1b[0m"), "{coloured}");
+    assert!(!at_a_terminal(home.path(), "", &format!("NO_COLOR=1 {doctor}")).contains('\x1b'));
+    assert!(!fails(home.path(), 1, &format!("TERM=xterm {doctor}")).contains('\x1b'));
+}
+
+#[test]
+fn a_client_is_told_where_passwords_are_changed() {
+    let home = empty_home();
+    std::fs::write(home.path().join("c.toml"), "[[slot]]\nservice = \"unix:/nosuch/socket\"\n")
+        .expect("file");
+    let said = fails(home.path(), 1, "strongroom --config c.toml user change-password");
+    assert!(said.contains("on a host that has the token"), "{said}");
+}
+
+fn utf16(text: &str) -> Vec<u8> {
+    text.encode_utf16().flat_map(u16::to_le_bytes).collect()
+}
+
+#[test]
+fn every_password_file_is_read_in_one_way() {
+    let home = empty_home();
+    let home = home.path();
+    let files: [(&str, &[u8]); 5] = [
+        ("c.toml", b"[[slot]]\npath = \"token.db\"\nseal.passphrase_file = \"seal\"\nkdf = { memory_kib = 8192, passes = 1 }\n"),
+        ("seal", b"the first passphrase"),
+        ("bom", "\u{feff}a long password\r\n".as_bytes()),
+        ("wide", &utf16("\u{feff}a long password\r\n")),
+        ("empty", b"\r\n"),
+    ];
+    for (name, bytes) in files {
+        std::fs::write(home.join(name), bytes).expect("file");
+    }
+    let line = |command: &str| format!("strongroom --config c.toml {command}");
+    let officer = "--officer-password-file wide";
+    for command in [
+        "init --officer-password-file bom --password-file wide",
+        "key list --password-file bom",
+        &format!("backup create --out backup --passphrase-file bom {officer}"),
+        "backup verify backup --passphrase-file wide",
+    ] {
+        succeeds(home, &line(command));
+    }
+    for command in [
+        "key list --password-file empty",
+        "audit list --officer-password-file empty",
+        "backup verify backup --passphrase-file empty",
+        &format!("user create bob --new-password-file empty {officer}"),
+        &format!("seal add --passphrase-file empty {officer}"),
+        &format!("seal rotate --new-passphrase-file empty {officer}"),
+    ] {
+        assert!(fails(home, 1, &line(command)).contains("empty is empty"), "{command}");
+    }
+    let rotate = line(&format!("seal rotate --new-passphrase-file blank {officer}"));
+    assert!(succeeds(home, &format!("echo 'a passphrase ' >blank; {rotate}")).contains("white space"));
+    let users = json(home, &line("user list --json"));
+    assert!(users["users"].as_array().expect("users").iter().all(|user| user["failures"] == 0), "{users}");
+}
+
+/// Builds up to 02bb76b took the bytes of a seal's passphrase file undecoded. Today's build seals a token with the same bytes
+/// if a byte-order mark stands before them, because it decodes a file only once.
+#[test]
+fn a_token_sealed_with_an_undecoded_passphrase_file_opens() {
+    for undecoded in ["\u{feff}a passphrase".as_bytes().to_vec(), utf16("a passphrase")] {
+        let home = empty_home();
+        let write = |name: &str, bytes: &[u8]| std::fs::write(home.path().join(name), bytes).expect("file");
+        write("c.toml", b"[[slot]]\npath = \"token.db\"\nseal.passphrase_file = \"seal\"\nkdf = { memory_kib = 8192, passes = 1 }\n");
+        write("seal", &["\u{feff}".as_bytes(), &undecoded].concat());
+        succeeds(home.path(), "strongroom --config c.toml cluster activate");
+        write("seal", b"a passphrase");
+        fails(home.path(), 1, "strongroom --config c.toml user list");
+        write("seal", &undecoded);
+        succeeds(home.path(), "strongroom --config c.toml user list");
+    }
+}
