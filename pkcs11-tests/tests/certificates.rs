@@ -1,6 +1,10 @@
 //! `strongroom certificate request` and `self-sign`: openssl verifies what the token's keys signed, and makes
 //! certificates from the requests.
 
+#[path = "certificates/names.rs"]
+mod names;
+#[path = "certificates/requests.rs"]
+mod requests;
 mod vault;
 
 use vault::Vault;
@@ -38,7 +42,7 @@ fn openssl_verifies_requests_and_certificates() {
         let own = ["certificate", "self-sign", &label, "--days", "10", "--out", "own.crt"];
         vault.said(&[&own[..], &names].concat());
         vault.openssl("verify -CAfile own.crt -check_ss_sig -x509_strict -verify_ip 192.0.2.1 own.crt");
-        assert!(text(vault.openssl("x509 -in own.crt -noout -subject")).contains(&format!("CN = {label}")));
+        assert!(text(vault.openssl("x509 -in own.crt -noout -subject")).contains("CN = www.example.org"));
         std::fs::remove_file(vault.path("request")).expect("file");
         std::fs::remove_file(vault.path("own.crt")).expect("file");
     }

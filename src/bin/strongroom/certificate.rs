@@ -2,18 +2,21 @@
 //! certificates that come with keys.
 
 mod algorithm;
+mod file;
+mod lookup;
 mod made;
-mod names;
+pub mod names;
+mod request;
 mod show;
 pub mod sign;
 pub mod signer;
 pub mod validity;
+mod verify;
 
 use crate::context::Context;
-use crate::key::find::called;
+use crate::key::import;
 use crate::key::import::place::Placing;
 use crate::key::import::read::{self, KeyPassword, Kind};
-use crate::key::{import, written};
 use crate::output::{Answer, Failure, Outcome, moment};
 use crate::pem;
 use crate::{Run, ask};
@@ -45,18 +48,20 @@ pub enum Command {
     },
     /// List the certificates. Private ones only for those who log in: --user NAME.
     List,
-    /// Show what a certificate says: whose it is, for which names, until when, and what it allows.
+    /// Show what a certificate or a request says: whose it is, for which names, until when, and what it allows.
     Show {
-        /// A file, or the label or id of a certificate in the token.
+        /// A file, or the label or id of a certificate in the token, or of its key.
         certificate: String,
     },
     /// Write a certificate as PEM.
     Export {
-        /// The certificate's label or its id.
+        /// The label or id of the certificate, or of its key.
         certificate: String,
-        /// The file to write [default: standard output].
-        #[arg(long = "out", alias = "path", value_name = "FILE")]
-        path: Option<PathBuf>,
+        /// Append the certificates of its issuers that the token has, up to and including the root.
+        #[arg(long)]
+        chain: bool,
+        #[command(flatten)]
+        out: file::Destination,
     },
     /// Make a request (PKCS#10) that a CA answers with a certificate.
     #[command(override_usage = "strongroom certificate request <KEY> [OPTIONS]")]
@@ -75,8 +80,8 @@ pub enum Command {
     },
     /// Answer a request with a certificate, as a CA whose key is in the token.
     ///
-    /// Names are taken from the request, and nothing else that it asks for. Look at them first: `openssl req -in REQUEST
-    /// -noout -text`. The CA's certificate has to be in the token, or in the file of --ca-certificate.
+    /// Names are taken from the request, and nothing else that it asks for. Look at them first: `strongroom certificate
+    /// show REQUEST`. The CA's certificate has to be in the token, or in the file of --ca-certificate.
     #[command(override_usage = "strongroom certificate sign <KEY> <REQUEST> [OPTIONS]")]
     Sign(sign::Sign),
     /// Delete a certificate. Only who imported it or an officer can.
@@ -119,23 +124,13 @@ fn row(session: &Session, certificate: Handle) -> Result<Row, Failure> {
     let key_id = bytes(session, certificate, CKA_ID)?;
     Ok(Row {
         label: text(CKA_LABEL)?,
-        subject: parsed.as_ref().map(|parsed| parsed.subject().to_string()).unwrap_or_default(),
-        issuer: parsed.as_ref().map(|parsed| parsed.issuer().to_string()).unwrap_or_default(),
+        subject: parsed.as_ref().map(|parsed| names::rfc4514(parsed.subject().as_raw())).unwrap_or_default(),
+        issuer: parsed.as_ref().map(|parsed| names::rfc4514(parsed.issuer().as_raw())).unwrap_or_default(),
         not_after: parsed.as_ref().map(last_day).unwrap_or_default(),
         state: parsed.as_ref().map(|parsed| validity::state(parsed, SystemTime::now())).unwrap_or_default(),
         key_id: hex(&key_id),
         id: text(CKA_UNIQUE_ID)?,
     })
-}
-
-fn one(session: &Session, name: &str) -> Result<Handle, Failure> {
-    match called(session, name, &[CKO_CERTIFICATE])?[..] {
-        [one] => Ok(one),
-        [] => Err(Failure::new(format!("There is no certificate {name}."))
-            .next("`strongroom certificate list` shows what there is.")),
-        ref found => Err(Failure::new(format!("{} certificates are called {name}.", found.len()))
-            .next("name one by its id: `strongroom certificate list`.")),
-    }
 }
 
 impl Run for Command {
@@ -172,20 +167,17 @@ impl Run for Command {
                 rows.sort_by(|one, other| (&one.label, &one.id).cmp(&(&other.label, &other.id)));
                 Ok(Answer::rows("certificates", rows))
             }
-            Command::Export { certificate, path } => {
-                let (session, found) = context.find(|session| one(session, certificate))?;
+            Command::Export { certificate, chain, out } => {
+                let (session, found) =
+                    context.find(|session| lookup::by_name_or_key(session, certificate))?;
                 let value = bytes(&session, found, CKA_VALUE)?;
-                let text = pem::encode("CERTIFICATE", value).into_bytes();
-                written(
-                    "certificate",
-                    path.as_deref(),
-                    text,
-                    |text| json!({ "certificate": certificate, "pem": String::from_utf8_lossy(text) }),
-                )
+                let all = if *chain { lookup::chain(&session, value)? } else { vec![value] };
+                let text: String = all.into_iter().map(|der| pem::encode("CERTIFICATE", der)).collect();
+                out.write("certificate", &text, json!({ "certificate": certificate, "pem": text }))
             }
             Command::Delete { certificate } => {
                 let session = context.log_in(None)?.session;
-                let found = one(&session, certificate)?;
+                let found = lookup::by_name(&session, certificate)?;
                 if ask::is_somebody_there()
                     && ask::answer(format!("Delete the certificate {certificate}? [yes/no] ")) != "yes"
                 {

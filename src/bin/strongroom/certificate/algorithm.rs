@@ -7,7 +7,7 @@ use der::oid::db::rfc5912::*;
 use der::{Decode, Sequence};
 use strongroom::crypto::Hash;
 use strongroom::crypto::pkcs8::{self, PublicKey};
-use strongroom::mechanism::{self, Mechanism, Shape};
+use strongroom::mechanism::Shape;
 use x509_cert::spki::{AlgorithmIdentifierOwned, SubjectPublicKeyInfoOwned};
 
 /// RSASSA-PSS-params (RFC 4055 §3.1).
@@ -50,13 +50,6 @@ fn ecdsa(hash: Hash) -> Option<ObjectIdentifier> {
         Hash::Sha512 => ECDSA_WITH_SHA_512,
         _ => return None,
     })
-}
-
-/// How a document with this identifier was signed, by a key of this type.
-pub fn usage(identifier: &AlgorithmIdentifierOwned, info: &[u8], key_type: u64) -> Option<Usage> {
-    let signs = |row: &&Mechanism| row.sign.is_some() && row.keys.contains(&key_type);
-    let mut all = mechanism::all().filter(signs).map(Usage::of_data);
-    all.find(|usage| self::identifier(usage, info).as_ref() == Some(identifier))
 }
 
 /// Whether keys with this SubjectPublicKeyInfo sign at all.

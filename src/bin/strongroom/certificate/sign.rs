@@ -1,37 +1,35 @@
 //! `certificate sign`: a CA's key of the token answers a request (PKCS#10) with a certificate (RFC 5280).
 
-use super::algorithm;
+use super::file::{self, Destination, Kind};
 use super::names::{host, subject};
-use super::signer::{Content, Signed, Signer, alternative_names, extension, key_identifier, unwritten};
+use super::request::Request;
+use super::show;
+use super::signer::{
+    Content, Signer, alternative_names, critical_without_subject, extension, key_identifier, unwritten,
+};
 use super::validity::preference;
 use crate::context::Context;
-use crate::crypto::signature;
-use crate::key::import::sound::half;
-use crate::key::written;
+use crate::key::names::argument;
 use crate::output::{Failure, Outcome, moment, notice};
 use crate::pem;
 use cryptoki_sys::*;
+use der::Decode;
 use der::oid::ObjectIdentifier;
 use der::oid::db::rfc5280::{
     ID_KP_CLIENT_AUTH, ID_KP_CODE_SIGNING, ID_KP_EMAIL_PROTECTION, ID_KP_OCSP_SIGNING, ID_KP_SERVER_AUTH,
 };
-use der::oid::{AssociatedOid, db::rfc5912::RSA_ENCRYPTION};
-use der::{Decode, Encode};
+use der::oid::db::rfc5912::RSA_ENCRYPTION;
 use serde_json::json;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
-use strongroom::crypto::pkcs8::{self, PublicKey};
 use strongroom::object::Value;
 use strongroom::service::command::Session;
-use strongroom::session::Purpose;
 use x509_cert::Certificate;
+use x509_cert::ext::Extensions;
 use x509_cert::ext::pkix::{
-    AuthorityKeyIdentifier, BasicConstraints, ExtendedKeyUsage, KeyUsage, KeyUsages, SubjectAltName,
-    SubjectKeyIdentifier,
+    AuthorityKeyIdentifier, BasicConstraints, ExtendedKeyUsage, KeyUsage, KeyUsages, SubjectKeyIdentifier,
 };
-use x509_cert::ext::{Extension, Extensions};
 use x509_cert::name::Name;
-use x509_cert::request::{CertReqInfo, ExtensionReq};
 use x509_cert::time::Validity;
 
 #[derive(clap::Args)]
@@ -61,9 +59,8 @@ pub struct Sign {
     /// The mechanism that signs, such as ecdsa-sha384 [default: the key's usual one].
     #[arg(long, short, value_name = "NAME")]
     mechanism: Option<String>,
-    /// The file to write [default: standard output].
-    #[arg(long = "out", value_name = "FILE")]
-    path: Option<PathBuf>,
+    #[command(flatten)]
+    out: Destination,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -92,35 +89,6 @@ impl Use {
     }
 }
 
-/// Checks that who asks has the private key: a request is signed by it.
-fn verify(session: &Session, request: &Signed, info: &[u8]) -> Result<(), Failure> {
-    let public = half(info)?;
-    let usage = algorithm::usage(&request.algorithm, info, public.key_type).ok_or_else(|| {
-        Failure::new("The request is signed in a way that is not known here.")
-            .next("make it anew, with SHA-256, SHA-384 or SHA-512.")
-    })?;
-    let mut signature = request.signature.raw_bytes().to_vec();
-    if let Some(PublicKey::Ec(curve, _)) = pkcs8::decode_public(info) {
-        signature = signature::from_der(&signature, curve).unwrap_or_default();
-    }
-    let mut template = public.parts;
-    template.extend([
-        (CKA_CLASS, Value::Ulong(CKO_PUBLIC_KEY)),
-        (CKA_KEY_TYPE, Value::Ulong(public.key_type)),
-        (CKA_TOKEN, Value::Bool(false)),
-        (CKA_VERIFY, Value::Bool(true)),
-    ]);
-    let made = session.create(vec![template], vec![])?.unwrap_or_default();
-    let data = request.what.to_der().map_err(unwritten)?;
-    let verified = session
-        .start(Purpose::Verify, usage.mechanism, usage.params(), made.first().copied())
-        .and_then(|_| session.verify_whole(data, signature));
-    session.destroy(made)?;
-    verified.map_err(|error| {
-        Failure::from(error).about("The request").next("ask for a new one: it was altered, or is not whole.")
-    })
-}
-
 /// Whether a certificate is for this key and allows it to sign others.
 fn is_ca_of(signer: &Signer, certificate: &Certificate) -> bool {
     let content = certificate.tbs_certificate();
@@ -135,7 +103,7 @@ fn is_ca_of(signer: &Signer, certificate: &Certificate) -> bool {
 /// The DER of the certificate in a file, or without a file that of all certificates in the token.
 pub fn candidates(session: &Session, file: Option<&Path>) -> Result<Vec<Vec<u8>>, Failure> {
     if let Some(path) = file {
-        return Ok(vec![pem::der_of(path, "CERTIFICATE")?]);
+        return Ok(vec![file::read(path, &[Kind::Certificate])?.1]);
     }
     let all = vec![(CKA_CLASS, Value::Ulong(CKO_CERTIFICATE))];
     let values = session.list(all, [CKA_VALUE], usize::MAX)?.0.into_iter().flatten().flatten();
@@ -160,7 +128,7 @@ impl Sign {
                 .next("name the one that belongs to it."),
             None => Failure::new(format!("The token has no CA's certificate of the key {}.", self.key)).next(format!(
                 "`strongroom certificate import FILE` brings it; `strongroom certificate self-sign {} --ca` makes one.",
-                self.key
+                argument(&self.key)
             )),
         })
     }
@@ -187,7 +155,8 @@ impl Sign {
 
     fn extensions(
         &self,
-        info: &CertReqInfo,
+        request: &Request,
+        subject: &Name,
         signer: &Signer,
         issuer: &Certificate,
     ) -> Result<Extensions, Failure> {
@@ -197,7 +166,7 @@ impl Sign {
             false => KeyUsages::DigitalSignature.into(),
         };
         // RSA keys also decrypt: older TLS clients and mail send them an encrypted key.
-        if !self.ca && info.public_key.algorithm.oid == RSA_ENCRYPTION {
+        if !self.ca && request.public_key.algorithm.oid == RSA_ENCRYPTION {
             usage |= KeyUsages::KeyEncipherment;
         }
         let of_issuer = issuer.tbs_certificate().get_extension::<SubjectKeyIdentifier>().ok().flatten();
@@ -210,33 +179,23 @@ impl Sign {
         let mut extensions = vec![
             extension(true, &basic)?,
             extension(true, &KeyUsage(usage))?,
-            extension(false, &SubjectKeyIdentifier(key_identifier(&info.public_key)?))?,
+            extension(false, &SubjectKeyIdentifier(key_identifier(&request.public_key)?))?,
             extension(false, &authority)?,
         ];
         if !self.ca {
             let uses = self.uses.iter().map(|one| one.identifier()).collect();
             extensions.push(extension(false, &ExtendedKeyUsage(uses))?);
         }
-        let names = alternative_names(&self.hosts)?.or_else(|| wanted_names(info));
+        let names = alternative_names(&self.hosts)?.or_else(|| request.alternative_names());
         if names.is_none() && !self.ca && self.uses.contains(&Use::Server) {
             notice(
                 "The certificate names no host, so clients refuse a server that shows it: --host NAME."
                     .into(),
             );
         }
-        extensions.extend(names);
+        extensions.extend(names.map(|names| critical_without_subject(names, subject)));
         Ok(extensions)
     }
-}
-
-/// The names of hosts and people that a request asks for. Nothing else that it asks for is taken over.
-fn wanted_names(info: &CertReqInfo) -> Option<Extension> {
-    let asked = info.attributes.iter().filter(|one| one.oid == ExtensionReq::OID);
-    let mut lists =
-        asked.flat_map(|one| one.values.iter()).filter_map(|list| list.decode_as::<Extensions>().ok());
-    let names = lists.find_map(|list| list.into_iter().find(|one| one.extn_id == SubjectAltName::OID))?;
-    SubjectAltName::from_der(names.extn_value.as_bytes()).ok()?;
-    Some(names)
 }
 
 fn day(time: Duration) -> String {
@@ -244,12 +203,8 @@ fn day(time: Duration) -> String {
 }
 
 pub fn sign(context: &mut Context, order: &Sign) -> Outcome {
-    let damaged = |_| {
-        Failure::new(format!("{}: this is no request for a certificate (PKCS#10).", order.request.display()))
-            .next("`strongroom certificate request` makes one.")
-    };
-    let request = Signed::from_der(&pem::der_of(&order.request, "CERTIFICATE REQUEST")?).map_err(damaged)?;
-    let info: CertReqInfo = request.what.decode_as().map_err(damaged)?;
+    let request = Request::read(&order.request)?;
+    order.out.check()?;
     let signer = Signer::new(context, &order.key, order.mechanism.as_deref())?;
     let issuer = order.issuer(&signer)?;
     let limits = issuer.tbs_certificate().get_extension::<BasicConstraints>().ok().flatten();
@@ -260,15 +215,22 @@ pub fn sign(context: &mut Context, order: &Sign) -> Outcome {
         ))
         .next("let the CA above it sign."));
     }
-    verify(&signer.session, &request, &info.public_key.to_der().map_err(unwritten)?)?;
+    request.verify(&signer.session).map_err(|failure| failure.about(&order.request.display().to_string()))?;
+    let subject = order.subject.clone().unwrap_or_else(|| request.subject.clone());
     let content = Content {
         issuer: issuer.tbs_certificate().subject().clone(),
-        subject: order.subject.clone().unwrap_or_else(|| info.subject.clone()),
-        key: info.public_key.clone(),
+        key: request.public_key.clone(),
         validity: order.validity(&issuer)?,
-        extensions: order.extensions(&info, &signer, &issuer)?,
+        extensions: order.extensions(&request, &subject, &signer, &issuer)?,
+        subject,
     };
     let der = signer.certificate(context, content)?;
-    let told = |text: &[u8]| json!({ "key": order.key, "pem": String::from_utf8_lossy(text) });
-    written("certificate", order.path.as_deref(), pem::encode("CERTIFICATE", der).into_bytes(), told)
+    let issued = show::Issued::of(&der).map_err(unwritten)?;
+    let text = pem::encode("CERTIFICATE", der);
+    let answer = order.out.write("certificate", &text, json!({ "key": order.key, "pem": text }))?;
+    // Without --out, standard output is the PEM alone.
+    if order.out.is_standard_output() && !context.options.json {
+        notice(format!("Issued a certificate.\n{issued}"));
+    }
+    Ok(issued.added_to(answer))
 }

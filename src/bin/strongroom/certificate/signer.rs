@@ -151,7 +151,7 @@ where
     (is_critical, value).to_extension(&Name::default(), &[]).map_err(unwritten)
 }
 
-/// The extension with these host names and addresses, if there are any.
+/// The subject alternative names for these host names and addresses, if there are any.
 pub fn alternative_names(hosts: &[String]) -> Result<Option<Extension>, Failure> {
     let name = |host: &String| match IpAddr::from_str(host) {
         Ok(address) => Ok(GeneralName::from(address)),
@@ -159,6 +159,11 @@ pub fn alternative_names(hosts: &[String]) -> Result<Option<Extension>, Failure>
     };
     let names: Vec<_> = hosts.iter().map(name).collect::<Result<_, _>>()?;
     if names.is_empty() { Ok(None) } else { extension(false, &SubjectAltName(names)).map(Some) }
+}
+
+/// Marks the alternative names critical if the subject is empty (RFC 5280 §4.2.1.6).
+pub fn critical_without_subject(names: Extension, subject: &Name) -> Extension {
+    Extension { critical: names.critical || subject.is_empty(), ..names }
 }
 
 /// The usual identifier of a key: SHA-1 of its bits (RFC 5280 §4.2.1.2).
