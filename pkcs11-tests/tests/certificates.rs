@@ -1,6 +1,8 @@
 //! `strongroom certificate request` and `self-sign`: openssl verifies what the token's keys signed, and makes
 //! certificates from the requests.
 
+#[path = "certificates/expiry.rs"]
+mod expiry;
 #[path = "certificates/names.rs"]
 mod names;
 #[path = "certificates/requests.rs"]

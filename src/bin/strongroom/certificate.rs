@@ -2,6 +2,7 @@
 //! certificates that come with keys.
 
 mod algorithm;
+pub mod expiry;
 mod file;
 mod lookup;
 mod made;
@@ -91,13 +92,13 @@ pub enum Command {
     },
 }
 
-#[derive(Serialize)]
+#[derive(Clone, Serialize)]
 struct Row {
     label: String,
     subject: String,
     issuer: String,
     not_after: String,
-    state: &'static str,
+    state: String,
     key_id: String,
     id: String,
 }
@@ -116,21 +117,31 @@ pub fn last_day(certificate: &X509Certificate<'_>) -> String {
     moment(end).chars().take(10).collect()
 }
 
-fn row(session: &Session, certificate: Handle) -> Result<Row, Failure> {
+/// A certificate's row for programs, and the one for people, whose state also says how much time is left.
+fn rows(session: &Session, certificate: Handle) -> Result<(Row, Row), Failure> {
     let text =
         |kind| bytes(session, certificate, kind).map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
     let value = bytes(session, certificate, CKA_VALUE)?;
     let parsed = parse_x509_certificate(&value).ok().map(|(_, certificate)| certificate);
     let key_id = bytes(session, certificate, CKA_ID)?;
-    Ok(Row {
+    let now = SystemTime::now();
+    let row = Row {
         label: text(CKA_LABEL)?,
         subject: parsed.as_ref().map(|parsed| names::rfc4514(parsed.subject().as_raw())).unwrap_or_default(),
         issuer: parsed.as_ref().map(|parsed| names::rfc4514(parsed.issuer().as_raw())).unwrap_or_default(),
         not_after: parsed.as_ref().map(last_day).unwrap_or_default(),
-        state: parsed.as_ref().map(|parsed| validity::state(parsed, SystemTime::now())).unwrap_or_default(),
+        state: parsed.as_ref().map(|parsed| validity::state(parsed, now)).unwrap_or_default().into(),
         key_id: hex(&key_id),
         id: text(CKA_UNIQUE_ID)?,
-    })
+    };
+    let state = match expiry::Lifetime::of_certificate(&value).filter(|time| time.is_ending(now)) {
+        Some(time) if row.state == validity::EXPIRES_SOON => {
+            format!("{}, {}", row.state, time.relative_end(now))
+        }
+        Some(time) => format!("{}, expires {}", row.state, time.relative_end(now)),
+        None => row.state.clone(),
+    };
+    Ok((row.clone(), Row { state, ..row }))
 }
 
 impl Run for Command {
@@ -162,10 +173,11 @@ impl Run for Command {
             Command::List => {
                 let all = [(CKA_CLASS, Value::Ulong(CKO_CERTIFICATE))];
                 let (session, found) = context.find(|session| Ok(session.find(all.clone())?))?;
-                let rows = found.into_iter().map(|found| row(&session, found));
-                let mut rows = rows.collect::<Result<Vec<_>, _>>()?;
-                rows.sort_by(|one, other| (&one.label, &one.id).cmp(&(&other.label, &other.id)));
-                Ok(Answer::rows("certificates", rows))
+                let both = found.into_iter().map(|found| rows(&session, found));
+                let mut both = both.collect::<Result<Vec<_>, _>>()?;
+                both.sort_by(|(one, _), (other, _)| (&one.label, &one.id).cmp(&(&other.label, &other.id)));
+                let (for_programs, for_people): (Vec<_>, Vec<_>) = both.into_iter().unzip();
+                Ok(Answer::rows_for_people("certificates", for_programs, for_people))
             }
             Command::Export { certificate, chain, out } => {
                 let (session, found) =

@@ -35,6 +35,7 @@ mod crypto;
 mod doctor;
 mod draft;
 mod enroll;
+mod expiring;
 mod explain;
 #[cfg(unix)]
 mod generate;
@@ -221,6 +222,8 @@ commands! {
     Mechanism(mechanism::Command),
     /// Check the installation, its files and its programs, and say what is wrong.
     Doctor(doctor::Doctor),
+    /// List the certificates, keys and clients that expire soon; exits with 3 if any needs renewing.
+    Expiring(expiring::Expiring),
     /// Measure how much this token does in a second, with keys that it makes and destroys.
     Bench(bench::Bench) if unix,
     /// Explain a PKCS#11 error, and what to do about it.

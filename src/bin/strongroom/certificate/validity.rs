@@ -7,7 +7,7 @@ use x509_parser::certificate::X509Certificate;
 
 /// A certificate expires soon when it has less than this left, or less than a third of its time: tools that renew
 /// certificates do so earlier.
-const SOON_SECONDS: i64 = 30 * 24 * 60 * 60;
+pub const SOON_SECONDS: i64 = 30 * 24 * 60 * 60;
 
 pub const EXPIRED: &str = "expired";
 pub const EXPIRES_SOON: &str = "expires soon";

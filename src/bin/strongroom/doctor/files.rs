@@ -92,6 +92,7 @@ pub fn slots(context: &mut Context, quick: bool, findings: &mut Vec<Finding>) ->
             findings.extend(certificates::expiring(name("certificates"), token, SystemTime::now()));
             findings.extend(last_try(name("passwords"), token, slot.max_failures));
             findings.extend(super::enrolled::unrestricted(name("clients"), token));
+            findings.extend(certificates::expiring_clients(name("client expiry"), token, SystemTime::now()));
             findings.push(records::backups(name("backups"), token, SystemTime::now()));
         }
     }

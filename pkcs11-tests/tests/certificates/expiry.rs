@@ -1,0 +1,95 @@
+//! Warnings before something expires: `expiring`, `certificate list` and `doctor`.
+
+use super::Vault;
+use pkcs11_tests::service::Service;
+use serde_json::Value as Json;
+
+/// The exit code of `expiring`, and its rows as `kind name state`.
+fn expiring(vault: &Vault, command: &str) -> (i32, Vec<String>) {
+    let said = vault.plays(&format!("{command} --json && echo 0 || echo $?"));
+    let (answer, code) = said.trim_end().rsplit_once('\n').expect("two lines");
+    let answer: Json = serde_json::from_str(answer).expect("JSON");
+    let items = answer.get("shown").unwrap_or(&answer["data"])["items"].as_array().expect(&said);
+    let row =
+        |item: &Json| ["kind", "name", "state"].map(|field| item[field].as_str().expect("text")).join(" ");
+    (code.parse().expect("an exit code"), items.iter().map(row).collect())
+}
+
+fn rows(code: i32, rows: &[&str]) -> (i32, Vec<String>) {
+    (code, rows.iter().map(ToString::to_string).collect())
+}
+
+/// The line of `doctor` for a check, which must deserve a look.
+fn warning(vault: &Vault, options: &str, check: &str) -> String {
+    let said = vault.plays(&format!("strongroom {options} doctor || true"));
+    let line = said.lines().find(|line| line.starts_with(&format!("slot 0: {check}  "))).expect(&said);
+    assert!(line.contains(" look "), "{line}");
+    line.to_owned()
+}
+
+#[test]
+fn certificates_and_keys_are_listed_before_they_expire() {
+    let vault = Vault::new();
+    assert_eq!(expiring(&vault, "strongroom expiring"), rows(0, &[]));
+    vault.plays(
+        "strongroom key create web; strongroom certificate self-sign web --days 3 --out soon.pem
+         strongroom certificate import soon.pem
+         strongroom key create pair; strongroom key set-validity pair --until $(date -ud +10days +%F)
+         strongroom key create data --type aes; strongroom key set-validity data --until $(date -ud +50days +%F)",
+    );
+    assert!(vault.said(&["certificate", "list"]).contains("valid, expires in 3 days"));
+    assert_eq!(vault.json(&["certificate", "list"])["certificates"][0]["state"], "valid");
+    assert!(warning(&vault, "", "certificates").contains("in 3 days"));
+
+    assert_eq!(expiring(&vault, "strongroom expiring --within 2d"), rows(0, &[]));
+    assert_eq!(
+        expiring(&vault, "strongroom expiring"),
+        rows(3, &["certificate web expiring", "key pair expiring"])
+    );
+    let later = ["certificate web expired", "key pair expired", "key data expiring"];
+    assert_eq!(expiring(&vault, "faketime -f +40d strongroom expiring"), rows(3, &later));
+    let anonymous =
+        "env -u STRONGROOM_PASSWORD -u STRONGROOM_OFFICER_PASSWORD strongroom expiring --within 5d";
+    assert_eq!(expiring(&vault, anonymous), rows(3, &["certificate web expiring"]));
+    vault.refused(2, &["expiring", "--within", "soon"]);
+
+    // What has a successor does not make a timer fail.
+    vault.plays(
+        "strongroom certificate self-sign web --out new.pem; strongroom certificate import new.pem --beside",
+    );
+    assert_eq!(expiring(&vault, "strongroom expiring --within 5d"), rows(0, &["certificate web replaced"]));
+    vault.said(&["key", "rotate", "web", "--retire-now"]);
+    let (_, listed) = expiring(&vault, "strongroom expiring --within 400d");
+    assert_eq!(listed.iter().filter(|row| *row == "certificate web.v1 replaced").count(), 2, "{listed:?}");
+}
+
+#[test]
+fn an_enrolment_is_listed_on_the_host_and_on_the_client() {
+    let vault = Vault::new();
+    let free = std::net::TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr());
+    let address = free.expect("a free port").to_string();
+    let _service = Service::listening(&vault.path("strongroom.toml"), (&vault.path("socket"), &address), &[]);
+    let invite = format!("strongroom serve enroll --users user --hosts {address}");
+    vault.plays(&format!(
+        "{invite} short --for 2d | strongroom --config short/short.toml enroll -
+         {invite} lasting | strongroom --config lasting/lasting.toml enroll -
+         {invite} invited
+         strongroom key create web; strongroom certificate self-sign web --days 3 --out soon.pem
+         strongroom certificate import soon.pem"
+    ));
+    let certificate = "certificate web expiring";
+    let on_host = ["invitation invited expiring", "client short expiring", certificate];
+    assert_eq!(expiring(&vault, "strongroom expiring"), rows(3, &on_host));
+    let line = warning(&vault, "", "client expiry");
+    assert!(line.contains("short (") && !line.contains("lasting") && !line.contains("invited"), "{line}");
+
+    let short = "--config short/short.toml";
+    assert_eq!(
+        expiring(&vault, &format!("strongroom {short} expiring")),
+        rows(3, &["enrolment short expiring", certificate])
+    );
+    assert!(warning(&vault, short, "enrolment").contains("in 2 days"));
+    assert!(warning(&vault, short, "certificates").contains("in 3 days"));
+    let lasting = "strongroom --config lasting/lasting.toml expiring --within 9000y";
+    assert_eq!(expiring(&vault, lasting), rows(3, &[certificate]));
+}
