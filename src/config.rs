@@ -5,6 +5,7 @@
 //! `$XDG_CONFIG_HOME/strongroom/config.toml` (default `~/.config`), `/etc/strongroom/config.toml`,
 //! else the defaults below: one slot, number 0, under `$XDG_DATA_HOME/strongroom/`.
 
+mod address;
 mod allow;
 mod file;
 mod kms;
@@ -14,6 +15,7 @@ mod service;
 #[cfg(test)]
 mod tests;
 
+pub use address::parse_listen_address;
 pub use allow::{Allowed, Switch};
 pub use kms::{KmsAllowed, KmsConfig, KmsUser, may_use};
 pub use password::{password_in, without_line_ends};

@@ -1,5 +1,6 @@
 //! The TOML file: its tables as they are written, checked into the values of [`super::Config`].
 
+use super::address::ListenAddress;
 use super::allow::FileAllow;
 use super::kms::FileKms;
 use super::place::{data_folder, located, variable};
@@ -124,7 +125,7 @@ struct FileCluster {
     prefix: Option<String>,
     durability: Option<Durability>,
     quorum_timeout_ms: Option<u64>,
-    metrics: Option<SocketAddr>,
+    metrics: Option<ListenAddress>,
     #[serde(default)]
     metrics_from_network: bool,
     background: Option<bool>,
@@ -133,9 +134,10 @@ struct FileCluster {
 /// The address of a table's `metrics`.
 pub(super) fn monitored(
     table: &str,
-    metrics: Option<SocketAddr>,
+    metrics: Option<ListenAddress>,
     from_network: bool,
 ) -> Checked<Option<SocketAddr>> {
+    let metrics = metrics.map(|address| address.0);
     if metrics.is_some_and(|at| !at.ip().is_loopback()) && !from_network {
         return Err(format!("{table}: metrics is an address of loopback, or metrics_from_network = true"));
     }

@@ -1,6 +1,7 @@
 //! `[kms]`: where `strongroom kms serve` answers AWS KMS, and whose key stores.
 
 use super::Checked;
+use super::address::ListenAddress;
 use super::file::monitored;
 use super::place::located;
 use serde::Deserialize;
@@ -102,13 +103,13 @@ impl Default for Names {
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct FileKms {
-    address: Option<SocketAddr>,
+    address: Option<ListenAddress>,
     certificate: Option<PathBuf>,
     private_key: Option<PathBuf>,
     client_ca: Option<PathBuf>,
     #[serde(default)]
     client_name: Names,
-    metrics: Option<SocketAddr>,
+    metrics: Option<ListenAddress>,
     #[serde(default)]
     metrics_from_network: bool,
     #[serde(default)]
@@ -129,7 +130,7 @@ impl FileKms {
         let place = |path: Option<PathBuf>| path.map(|path| located(folder, &path));
         let user = |user: KmsUser| KmsUser { password_file: place(user.password_file), ..user };
         Ok(KmsConfig {
-            address: self.address.unwrap_or(KmsConfig::default().address),
+            address: self.address.map_or(KmsConfig::default().address, |address| address.0),
             certificate: place(self.certificate),
             private_key: place(self.private_key),
             client_ca: place(self.client_ca),

@@ -1,6 +1,7 @@
 //! `[service]`: what `strongroom serve` offers, and to whom.
 
 use super::Checked;
+use super::address::ListenAddress;
 use super::file::{monitored, within};
 use super::place::located;
 use serde::Deserialize;
@@ -101,12 +102,12 @@ impl Addresses {
 #[serde(deny_unknown_fields)]
 pub(super) struct FileService {
     socket: Option<PathBuf>,
-    listen: Option<SocketAddr>,
+    listen: Option<ListenAddress>,
     connections: Option<u32>,
     request_mib: Option<u32>,
     memory_mib: Option<u32>,
     login_hours: Option<u32>,
-    metrics: Option<SocketAddr>,
+    metrics: Option<ListenAddress>,
     #[serde(default)]
     metrics_from_network: bool,
     #[serde(default)]
@@ -121,7 +122,7 @@ impl FileService {
         };
         Ok(ServiceConfig {
             socket: self.socket.map_or(usual.socket, |socket| located(folder, &socket)),
-            listen: self.listen,
+            listen: self.listen.map(|address| address.0),
             connections: within("service.connections", self.connections, usual.connections, 1, 100_000)?,
             request_mib: within("service.request_mib", self.request_mib, usual.request_mib, 1, 1024)?,
             memory_mib: optional("service.memory_mib", self.memory_mib, 256, 1 << 20)?,
