@@ -7,7 +7,10 @@ use crate::context::Context;
 use crate::members::engine;
 use crate::output::{self, Answer, Failure, Outcome};
 use crate::service::metrics::Options;
-use crate::service::{STAYS_DOWN, WALLS, begin, command_line, exec_start, homes, user};
+use crate::service::{
+    AFTER_NETWORK, STAYS_DOWN, TypedOptions, UnitCommand, WALLS, begin, exec_start, has_privileged_port,
+    hidden_folders, misconfigured, restart_exceptions, seal_credentials, user,
+};
 use std::sync::atomic::{AtomicU8, Ordering};
 use strongroom::error::Error;
 use strongroom_sync as sync;
@@ -18,7 +21,9 @@ use tokio::signal::unix::{SignalKind, signal};
 /// Runs in the foreground, as a service manager wants it, and says when it is ready (sd_notify).
 #[derive(clap::Args)]
 pub struct Agent {
-    /// Print a unit file for systemd instead.
+    #[command(flatten)]
+    typed: TypedOptions,
+    /// Print a unit file for systemd instead. The unit keeps the other options.
     #[arg(long)]
     print_unit: bool,
     /// While another agent does so already, wait until it ends.
@@ -31,10 +36,9 @@ pub struct Agent {
 impl Run for Agent {
     fn run(&self, context: &mut Context) -> Outcome {
         if self.print_unit {
-            let user = user(&context.slot()?.path);
-            return Ok(Answer::text(unit(context, &user)?));
+            return Ok(Answer::text(self.unit(context)?));
         }
-        let engine = engine(context)?;
+        let engine = engine(context).map_err(misconfigured)?;
         let token = context.ready_token()?;
         let service = Service::default();
         self.metrics.serve(engine.metrics, metrics::Source { token, numbers: service.numbers.clone() })?;
@@ -120,18 +124,26 @@ impl sync::Agent for Service {
     }
 }
 
-/// The unit names this host's configuration and slot: a service does not find them by itself.
-fn unit(context: &mut Context, user: &str) -> Result<String, Failure> {
-    let command = command_line(context, &["agent"]);
-    let homes = homes(context, &command)?;
-    Ok(format!(
-        "[Unit]\nDescription=Strongroom: keeps this host's token in step with the other members\n\
-         After=network-online.target\nWants=network-online.target\n{}\n[Service]\nType=notify\n{user}\
-         ExecStart={}\nRestart=always\nRestartSec=5\n\
-         # On a host that is no member of a cluster, there is nothing to do.\n\
-         RestartPreventExitStatus={STAYS_DOWN}\nProtectSystem=full\n{homes}PrivateTmp=yes\n\
-         RestrictAddressFamilies=AF_UNIX AF_INET AF_INET6\n{WALLS}\n[Install]\nWantedBy=multi-user.target\n",
-        begin(context)?,
-        exec_start(&command)
-    ))
+impl Agent {
+    /// The unit names this host's configuration and slot: a service does not find them by itself.
+    fn unit(&self, context: &mut Context) -> Result<String, Failure> {
+        let slot = context.slot()?;
+        let command = UnitCommand::repeat(context, &["agent"], &self.typed)?;
+        let metrics = self.metrics.address(slot.cluster.as_ref().and_then(|cluster| cluster.metrics))?;
+        let capabilities =
+            if has_privileged_port(&[metrics]) { "AmbientCapabilities=CAP_NET_BIND_SERVICE\n" } else { "" };
+        Ok(format!(
+            "[Unit]\nDescription=Strongroom: keeps this host's token in step with the other members\n\
+             {AFTER_NETWORK}{}\n[Service]\nType=notify\n{}ExecStart={}\n{}Restart=always\nRestartSec=5\n\
+             # A restart does not help after a wrong configuration, or on a host that is no member of a cluster.\n{}\
+             {capabilities}ProtectSystem=full\n{}\
+             RestrictAddressFamilies=AF_UNIX AF_INET AF_INET6\n{WALLS}\n[Install]\nWantedBy=multi-user.target\n",
+            begin(context)?,
+            user(&slot.path)?,
+            exec_start(command.words()),
+            seal_credentials(std::slice::from_ref(&slot)),
+            restart_exceptions(),
+            hidden_folders(context, &command)?,
+        ))
+    }
 }

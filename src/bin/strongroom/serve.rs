@@ -17,9 +17,11 @@ use crate::Run;
 use crate::context::Context;
 use crate::output::{self, Answer, Failure, Outcome};
 use crate::service::metrics::Options;
+use crate::service::{TypedOptions, UnitCommand, misconfigured};
 use std::net::SocketAddr;
+use std::os::unix::net::UnixListener;
 use std::path::PathBuf;
-use strongroom::config::Config;
+use strongroom::config::{Config, parse_listen_address};
 use strongroom::error::Error;
 use strongroom::service::Server;
 use strongroom::token::cluster::sync::cluster_sync;
@@ -33,13 +35,15 @@ use tokio::signal::unix::{SignalKind, signal};
 #[derive(clap::Args)]
 #[command(args_conflicts_with_subcommands = true)]
 pub struct Serve {
+    #[command(flatten)]
+    typed: TypedOptions,
     /// Where programs connect [default: as the configuration says].
     #[arg(long, value_name = "PATH")]
     socket: Option<PathBuf>,
     /// Where other machines connect, such as 0.0.0.0:9466 [default: as the configuration says].
-    #[arg(long, value_name = "ADDRESS")]
+    #[arg(long, value_name = "ADDRESS", value_parser = parse_listen_address)]
     listen: Option<SocketAddr>,
-    /// Print a unit file for systemd instead: the service, or its socket.
+    /// Print a unit file for systemd instead: the service, or its socket. The unit keeps the other options.
     #[arg(long, value_name = "UNIT")]
     print_unit: Option<unit::Unit>,
     #[command(flatten)]
@@ -81,27 +85,29 @@ impl Run for Serve {
             None => {}
         }
         if let Some(unit) = self.print_unit {
-            return Ok(Answer::text(unit.text(context)?));
+            let command = UnitCommand::repeat(context, &["serve"], &self.typed)?;
+            let config = self.config(context)?;
+            if self.socket.is_some() && matches!(unit, unit::Unit::Service) {
+                output::notice(
+                    "systemd opens the socket: give the same --socket with `--print-unit socket`.".into(),
+                );
+            }
+            return Ok(Answer::text(unit.text(context, &config, &command)?));
         }
         undumpable::begin()?;
-        let mut config = context.config()?.clone();
-        if let Some(socket) = &self.socket {
-            config.service.socket = socket.clone();
-        }
-        config.service.listen = self.listen.or(config.service.listen);
-        if config.slots.is_empty() {
-            return Err(Failure::new(
-                "No slot of this configuration has a token here: each names a service.",
-            )
-            .next("give the service a configuration of its own, whose slot has a `path`, or none."));
-        }
         // Before other programs are started, which would get them, too.
-        let mut sockets = socket::of_systemd()?;
+        let mut sockets = socket::of_systemd().map_err(misconfigured)?;
+        let config = self.config(context).map_err(misconfigured);
+        let mut config = config.inspect_err(|_| socket::reject_clients(&sockets))?;
+        // An account may appear soon, so programs keep waiting for the next start.
         let accounts = accounts(&config)?;
-        if sockets.is_empty() {
+        let is_activated = !sockets.is_empty();
+        if !is_activated {
             sockets.push(socket::new(&config.service)?);
         }
-        let port = config.service.listen.map(network::listen).transpose()?;
+        let inherited: &[UnixListener] = if is_activated { &sockets } else { &[] };
+        let port = config.service.listen.map(network::listen).transpose();
+        let port = port.inspect_err(|_| socket::reject_clients(inherited))?;
         allow_many_files();
         output::log_at_once_with(strongroom::service::logging::formatter(&config));
         for breach in walls::breaches(&config) {
@@ -119,7 +125,9 @@ impl Run for Serve {
         let monitor = config.service.metrics;
         let admission = listeners::Admission::new(&mut config.service);
         let server = Server::new(config, &accounts)?;
-        self.metrics.serve(monitor, metrics::Source::new(server))?;
+        self.metrics
+            .serve(monitor, metrics::Source::new(server))
+            .inspect_err(|_| socket::reject_clients(inherited))?;
         prepare(server);
         undumpable::release_removed_logs(server.tokens());
         let mut all: Vec<Listener> = Vec::new();
@@ -130,6 +138,25 @@ impl Run for Serve {
             all.push(Box::new(move || listeners::run(network::run(server, admission, port?))));
         }
         serve(server, all, &address)
+    }
+}
+
+impl Serve {
+    /// The configuration, with the options applied to it.
+    fn config(&self, context: &mut Context) -> Result<Config, Failure> {
+        let mut config = context.config()?.clone();
+        if let Some(socket) = &self.socket {
+            config.service.socket = socket.clone();
+        }
+        config.service.listen = self.listen.or(config.service.listen);
+        config.service.metrics = self.metrics.address(config.service.metrics)?;
+        if config.slots.is_empty() {
+            return Err(Failure::new(
+                "No slot of this configuration has a token here: each names a service.",
+            )
+            .next("give the service a configuration of its own, whose slot has a `path`, or none."));
+        }
+        Ok(config)
     }
 }
 

@@ -3,45 +3,26 @@
 
 pub mod metrics;
 pub mod newcomers;
+mod unit_command;
+
+pub use unit_command::{TypedOptions, UnitCommand};
 
 use crate::context::Context;
 use crate::output::{Failure, notice};
+use std::collections::BTreeSet;
+use std::io::ErrorKind;
+use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use strongroom::config::{Config, SlotConfig};
+use strongroom::config::{Config, PassphraseSource, SealConfig, SlotConfig, variable};
 use strongroom_client::text::{needs_escape, printable};
-
-/// The words of a command line for a unit file or a crontab.
-pub fn command_line(context: &mut Context, command: &[&str]) -> Vec<String> {
-    let program = std::env::current_exe().unwrap_or_else(|_| "strongroom".into());
-    let mut words = vec![program.display().to_string()];
-    let config = context.options.config.clone().or_else(Config::place);
-    let config = config.and_then(|config| std::path::absolute(config).ok());
-    // A slot without `path` has its token below XDG_DATA_HOME or HOME, which services and cron do not set. The
-    // configuration that packages install has no slot at all, so that is the usual case.
-    let data = std::env::var("XDG_DATA_HOME").ok().filter(|folder| !folder.is_empty());
-    let data = data.or_else(|| Some(format!("{}/.local/share", std::env::var("HOME").ok()?)));
-    let slots = context.config().map_or(&[][..], |config| &config.slots);
-    let mut paths = slots.iter().filter_map(|slot| std::path::absolute(&slot.path).ok());
-    if let Some(data) = data.filter(|data| paths.any(|path| path.starts_with(data))) {
-        words.splice(0..0, ["/usr/bin/env".to_owned(), format!("XDG_DATA_HOME={data}")]);
-    }
-    if let Some(config) = config {
-        words.extend(["--config".into(), config.display().to_string()]);
-    }
-    if let Some(slot) = context.options.slot {
-        words.extend(["--slot".into(), slot.to_string()]);
-    }
-    words.extend(command.iter().map(|word| (*word).to_owned()));
-    words
-}
 
 /// A path or another word in a unit file: in quotes if it needs them (systemd.syntax(7)), and with `%` doubled, which begins
 /// a specifier (systemd.unit(5)).
 pub fn quoted(word: &str) -> String {
     let is_plain = |c: char| c.is_alphanumeric() || "/._-+=:,@%$".contains(c);
     let text = word.replace('%', "%%");
-    match text.chars().all(is_plain) {
+    match !text.is_empty() && text.chars().all(is_plain) {
         true => text,
         false => format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\"")),
     }
@@ -68,10 +49,8 @@ pub fn check_path(path: &str) -> Result<(), Failure> {
     Err(Failure::new(what).next("rename the file or folder, or reach it by a symbolic link."))
 }
 
-/// The folders of all tokens as a list for a unit, with `mark` before each. Every service unit has this list, so this also
-/// checks the paths of its [`command_line`].
+/// The folders of all tokens as a list for a unit, with `mark` before each.
 pub fn folders(context: &mut Context, mark: &str) -> Result<String, Failure> {
-    command_line(context, &[]).iter().try_for_each(|word| check_path(word))?;
     let folder = |slot: &SlotConfig| Some(std::path::absolute(&slot.path).ok()?.parent()?.to_owned());
     let mut folders: Vec<PathBuf> = context.config()?.slots.iter().filter_map(folder).collect();
     folders.dedup();
@@ -80,15 +59,68 @@ pub fn folders(context: &mut Context, mark: &str) -> Result<String, Failure> {
     Ok(folders.collect::<Vec<_>>().join(" "))
 }
 
-/// The lines of `[Unit]` that all services have. What a service needs may come late: accounts, the tokens' disks, and what
-/// systemd knows nothing of. So systemd never gives up starting it.
+/// The lines of `[Unit]` that all services have. What a service needs may come late: accounts, the disks with its tokens
+/// and its configuration, and what systemd knows nothing of. So systemd has no limit for restarts.
 pub fn begin(context: &mut Context) -> Result<String, Failure> {
-    let folders = folders(context, "")?;
-    Ok(format!("After=nss-user-lookup.target\nRequiresMountsFor={folders}\nStartLimitIntervalSec=0\n"))
+    let mut mounts = format!("RequiresMountsFor={}\n", folders(context, "")?);
+    let config = context.options.config.clone().or_else(Config::place);
+    if let Some(config) = config.and_then(|config| std::path::absolute(config).ok()) {
+        mounts += &format!("RequiresMountsFor={}\n", quoted(&config.to_string_lossy()));
+    }
+    Ok(format!("After=nss-user-lookup.target\n{mounts}StartLimitIntervalSec=0\n"))
 }
+
+/// The lines of `[Unit]` for a service that needs the machine's addresses when it starts.
+pub const AFTER_NETWORK: &str = "Wants=network-online.target\nAfter=network-online.target\n";
 
 /// The exit code of a service that another start would not help. Its unit does not start it again then.
 pub const STAYS_DOWN: u8 = 78;
+
+/// Set by units that understand [`STAYS_DOWN`] as a configuration error. Without it, such errors have the usual exit code.
+const SUPERVISED: &str = "STRONGROOM_SUPERVISED";
+
+/// The lines of `[Service]` that end the restarts after a wrong configuration or command line.
+pub fn restart_exceptions() -> String {
+    format!("Environment={SUPERVISED}=1\nRestartPreventExitStatus={STAYS_DOWN} 2\n")
+}
+
+/// Marks a failure that lasts until somebody changes the configuration, so that systemd does not retry.
+pub fn misconfigured(failure: Failure) -> Failure {
+    if variable(SUPERVISED).is_some() { failure.code(STAYS_DOWN) } else { failure }
+}
+
+/// Marks the failure to bind a port as [`misconfigured`] if the unit's sandbox forbids it. A port that is in use, or an
+/// address that the machine does not have yet, is worth a retry.
+pub fn bind_failure(failure: Failure, error: &std::io::Error) -> Failure {
+    match error.raw_os_error() {
+        Some(libc::EAFNOSUPPORT | libc::EACCES) => misconfigured(failure),
+        _ => failure,
+    }
+}
+
+/// Whether binding one of these addresses needs CAP_NET_BIND_SERVICE.
+pub fn has_privileged_port(addresses: &[Option<SocketAddr>]) -> bool {
+    addresses.iter().flatten().any(|address| (1..1024).contains(&address.port()))
+}
+
+/// The lines that load the seal keys which are systemd credentials. Warns of a passphrase that the service will not have.
+pub fn seal_credentials(slots: &[SlotConfig]) -> String {
+    let mut lines = BTreeSet::new();
+    for slot in slots {
+        match &slot.seal {
+            SealConfig::Credential { name, .. } => {
+                lines.insert(format!("LoadCredentialEncrypted={}\n", name.replace('%', "%%")));
+            }
+            SealConfig::Passphrase(PassphraseSource::Environment) => notice(
+                "STRONGROOM_SEAL_PASSPHRASE is not copied into the unit, which everybody can read. Name a passphrase_file \
+                 in [slot.seal], or the service cannot open the token."
+                    .into(),
+            ),
+            _ => {}
+        }
+    }
+    lines.into_iter().collect()
+}
 
 /// What no service needs, whatever its token and its configuration. Each unit has the rest.
 ///
@@ -115,36 +147,66 @@ SystemCallFilter=~@privileged @resources
 SystemCallFilter=@chown
 ";
 
-/// The line that hides homes from a service. Empty if this program, or a file that the configuration names, is in one.
-pub fn homes(context: &mut Context, command_line: &[String]) -> Result<&'static str, Failure> {
-    let names = format!("{command_line:?} {:?}", context.config()?);
-    let is_needed = ["/home/", "/root/", "/run/user/"].iter().any(|home| names.contains(home));
-    Ok(if is_needed { "" } else { "ProtectHome=yes\n" })
+/// The lines that hide home and temporary folders from a service. Each is left out if the command line or the
+/// configuration names a file there.
+pub fn hidden_folders(context: &mut Context, command: &UnitCommand) -> Result<String, Failure> {
+    let names = format!("{:?} {:?}", command.words(), context.config()?);
+    let settings: [(&str, &[&str]); 2] =
+        [("ProtectHome=yes\n", &["/home/", "/root/", "/run/user/"]), ("PrivateTmp=yes\n", &["/tmp/"])];
+    let unused =
+        settings.into_iter().filter(|(_, folders)| !folders.iter().any(|folder| names.contains(folder)));
+    Ok(unused.map(|(line, _)| line).collect())
 }
 
 /// The `User=` line of a unit: the owner of the token's file. Files that root made beside it could not be opened by
-/// anybody else. Empty if root is the owner.
-pub fn user(file: &Path) -> String {
-    match std::fs::metadata(file).map(|file| file.uid()) {
-        Ok(0) | Err(_) => String::new(),
-        Ok(owner) => format!("User={owner}\n"),
-    }
+/// anybody else. Empty if the service runs as root, which gets a warning unless root owns the token.
+pub fn user(file: &Path) -> Result<String, Failure> {
+    let owner = match std::fs::metadata(file) {
+        Ok(metadata) => metadata.uid(),
+        Err(error) => likely_owner(file, &error)?,
+    };
+    Ok(if owner == 0 { String::new() } else { format!("User={owner}\n") })
 }
 
-/// As [`user`], for a service that others connect to: warns if it would run as root.
-pub fn user_of_server(file: &Path) -> String {
-    let line = user(file);
-    if line.is_empty() {
-        let (cause, remedy) = match file.exists() {
-            true => ("The token belongs to root", "Give the token's folder to an account of its own"),
-            false => ("There is no token yet", "Make the token as an account of its own"),
-        };
-        notice(format!(
-            "{cause}, so the unit has no User=: this service would run as root, and others reach it. {remedy}, and print \
-             the unit again."
-        ));
+/// The account for a token that is absent or cannot be examined: the owner of the nearest visible folder.
+fn likely_owner(file: &Path, error: &std::io::Error) -> Result<u32, Failure> {
+    let file = std::path::absolute(file).unwrap_or_else(|_| file.to_owned());
+    let folder = file.ancestors().find_map(|folder| std::fs::metadata(folder).ok());
+    let folder_owner = folder.map(|folder| folder.uid()).filter(|owner| *owner != 0);
+    let file = file.display();
+    if error.kind() != ErrorKind::NotFound {
+        let cause = format!("The owner of the token {file} is unknown: {error}");
+        let owner = folder_owner.ok_or_else(|| {
+            Failure::new(format!("{cause}. Without User=, the service would run as root."))
+                .next("run this command as the token's owner, or as root.")
+        })?;
+        notice(format!("{cause}. The unit has User={owner}, the owner of its folder."));
+        return Ok(owner);
     }
-    line
+    let owner = folder_owner.unwrap_or_else(|| rustix::process::geteuid().as_raw());
+    notice(match owner {
+        0 => format!(
+            "There is no token yet at {file}, so the unit has no User=: this service would run as root. Create the token \
+             as the service's account, and print the unit again."
+        ),
+        _ => format!(
+            "There is no token yet at {file}. The unit has User={owner}: create the token as that account."
+        ),
+    });
+    Ok(owner)
+}
+
+/// As [`user`], for a service that others connect to: also warns if root owns the token.
+pub fn user_of_server(file: &Path) -> Result<String, Failure> {
+    let line = user(file)?;
+    if line.is_empty() && file.exists() {
+        notice(
+            "The token belongs to root, so the unit has no User=: this service would run as root, and others reach it. Give \
+             the token's folder to an account of its own, and print the unit again."
+                .into(),
+        );
+    }
+    Ok(line)
 }
 
 #[cfg(test)]

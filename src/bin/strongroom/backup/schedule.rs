@@ -5,7 +5,7 @@ use super::{folder_of, removed};
 use crate::Run;
 use crate::context::Context;
 use crate::output::{Answer, Failure, Outcome};
-use crate::service::{WALLS, command_line, exec_start, folders, user};
+use crate::service::{UnitCommand, WALLS, exec_start, folders, seal_credentials, user};
 use serde_json::json;
 use std::fmt::Write;
 use std::fs;
@@ -115,11 +115,12 @@ impl Scheduling {
             recipients: self.recipient.clone(),
         };
         let folders = folders(context, "")?;
+        let command = UnitCommand::without_login(context, &["backup", "create", "--scheduled"])?;
+        let account = user(token.path())? + &seal_credentials(&[context.slot()?]);
         token.set_schedule(officer.access(), Some(&schedule))?;
-        let command = command_line(context, &["backup", "create", "--scheduled"]);
-        let start = exec_start(&command);
+        let start = exec_start(command.words());
         let name = self.systemd.as_deref().map_or(UNIT.to_owned(), |folder| unit_name(folder, &start));
-        let units = units(&name, self.every, &start, &user(token.path()), &folders);
+        let units = units(&name, self.every, &start, &account, &folders);
         let mut sentence = format!(
             "A backup every {} hours into {}, kept {} days. The schedule is kept in the token; a timer has to run it.\n",
             self.every,
@@ -132,7 +133,7 @@ impl Scheduling {
                 let _ = write!(sentence, "\n# {name}\n{text}");
             }),
         }
-        if let Some(line) = crontab(self.every, &command) {
+        if let Some(line) = crontab(self.every, command.words()) {
             let _ = write!(sentence, "\n# or in a crontab\n{line}\n");
         }
         Ok(Answer::done(sentence, schedule))
@@ -141,8 +142,11 @@ impl Scheduling {
 
 /// The name for a token's units. Those of another token or configuration stay: their timer runs another command.
 fn unit_name(folder: &Path, command: &str) -> String {
-    // The program may have moved.
-    let words = |command: &str| command.split_once(' ').map(|(_, words)| words.to_owned());
+    // The program may have moved, and another --durability does not make it another token.
+    let words = |command: &str| {
+        let (_, words) = command.split_once(' ')?;
+        Some(words.replace("--durability local ", "").replace("--durability quorum ", ""))
+    };
     let is_free = |name: &String| {
         let Ok(text) = fs::read_to_string(folder.join(format!("{name}.service"))) else { return true };
         text.lines().find_map(|line| line.strip_prefix("ExecStart=")).and_then(words) == words(command)

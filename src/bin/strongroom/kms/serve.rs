@@ -8,12 +8,12 @@ use crate::context::Context;
 use crate::output::{self, Answer, Failure, Outcome};
 use crate::serve::undumpable;
 use crate::service::newcomers::Newcomers;
-use crate::service::{STAYS_DOWN, metrics};
+use crate::service::{STAYS_DOWN, TypedOptions, UnitCommand, bind_failure, metrics, misconfigured};
 use std::io::Write;
 use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
 use std::sync::Arc;
-use strongroom::config::{KmsAllowed, KmsConfig, SlotConfig, variable};
+use strongroom::config::{KmsAllowed, KmsConfig, SlotConfig, parse_listen_address, variable};
 use strongroom::error::Error;
 use strongroom::service::usable_memory;
 use strongroom::session::application::Host;
@@ -28,8 +28,10 @@ use tokio::sync::Semaphore;
 /// for each request to standard output.
 #[derive(clap::Args)]
 pub struct Serve {
+    #[command(flatten)]
+    typed: TypedOptions,
     /// Where KMS connects [default: as the configuration says, or 0.0.0.0:443].
-    #[arg(long, value_name = "ADDRESS")]
+    #[arg(long, value_name = "ADDRESS", value_parser = parse_listen_address)]
     address: Option<SocketAddr>,
     /// The server's certificate and those up to its CA, as PEM.
     #[arg(long, value_name = "FILE")]
@@ -45,7 +47,7 @@ pub struct Serve {
     client_name: Vec<String>,
     #[command(flatten)]
     metrics: metrics::Options,
-    /// Print a unit file for systemd instead.
+    /// Print a unit file for systemd instead. The unit keeps the other options.
     #[arg(long)]
     print_unit: bool,
 }
@@ -63,6 +65,7 @@ impl Serve {
             } else {
                 self.client_name.clone()
             },
+            metrics: self.metrics.address(config.metrics)?,
             ..config
         };
         if !config.client_names.is_empty() && config.client_ca.is_none() {
@@ -72,16 +75,22 @@ impl Serve {
     }
 
     pub fn run(&self, context: &mut Context) -> Outcome {
-        let config = self.config(context)?;
+        let config = self.config(context).map_err(misconfigured)?;
         if self.print_unit {
-            return Ok(Answer::text(unit::text(context, &config)?));
+            let command = UnitCommand::repeat(context, &["kms", "serve"], &self.typed)?;
+            return Ok(Answer::text(unit::text(context, &config, &command)?));
         }
         undumpable::begin()?;
         let memory = usable_memory(context.config()?.service.memory_mib);
         let tls = Tls::new(&config)?;
         // The slot's `defaults` are for programs.
-        let slot = SlotConfig { defaults: None, ..context.slot()? };
-        let people = people(context, &config)?;
+        let slot = SlotConfig { defaults: None, ..context.slot().map_err(misconfigured)? };
+        if config.users.is_empty() {
+            // The token's disk may come late, so this failure is worth a retry.
+            context.ready_token()?;
+        }
+        // Without [[kms.user]] this logs in, and retries with a wrong password would lock the user.
+        let people = people(context, &config).map_err(misconfigured)?;
         // From here on, each user is an application of its own.
         context.close();
         output::log_at_once();
@@ -151,9 +160,10 @@ fn runtime() -> std::io::Result<Runtime> {
 
 fn serve(proxy: Arc<Proxy>, address: SocketAddr) -> Outcome {
     let failed = |error: std::io::Error| {
-        Failure::new(format!("KMS cannot be answered at {address}: {error}.")).next(
+        let failure = Failure::new(format!("KMS cannot be answered at {address}: {error}.")).next(
             "name another address with --address; ports below 1024 need CAP_NET_BIND_SERVICE, which the unit file has.",
-        )
+        );
+        bind_failure(failure, &error)
     };
     let listener = TcpListener::bind(address).map_err(failed)?;
     let place = listener.set_nonblocking(true).and_then(|()| listener.local_addr()).map_err(failed)?;

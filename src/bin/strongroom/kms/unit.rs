@@ -1,8 +1,11 @@
 //! The unit file for systemd: port 443 without root, and passwords as credentials.
 
 use crate::context::Context;
-use crate::output::Failure;
-use crate::service::{STAYS_DOWN, WALLS, begin, command_line, exec_start, homes, quoted, user_of_server};
+use crate::output::{Failure, notice};
+use crate::service::{
+    AFTER_NETWORK, UnitCommand, WALLS, begin, exec_start, hidden_folders, quoted, restart_exceptions,
+    seal_credentials, user_of_server,
+};
 use strongroom::config::{KmsConfig, SealConfig};
 
 /// The credential that has a user's password.
@@ -10,12 +13,13 @@ pub fn credential(user: &str) -> String {
     format!("kms-{user}")
 }
 
-pub fn text(context: &mut Context, config: &KmsConfig) -> Result<String, Failure> {
+pub fn text(context: &mut Context, config: &KmsConfig, command: &UnitCommand) -> Result<String, Failure> {
     let slot = context.slot()?;
-    let owner = user_of_server(&slot.path);
-    let folder =
-        slot.path.parent().map(|folder| quoted(&format!("-{}", folder.display()))).unwrap_or_default();
-    let mut credentials = String::new();
+    let owner = user_of_server(&slot.path)?;
+    warn_of_missing_settings(context, config);
+    let token = std::path::absolute(&slot.path).unwrap_or_else(|_| slot.path.clone());
+    let folder = token.parent().map(|folder| quoted(&format!("-{}", folder.display()))).unwrap_or_default();
+    let mut credentials = seal_credentials(std::slice::from_ref(&slot));
     for user in config.users.iter().filter(|user| user.password_file.is_none()) {
         let name = credential(&user.name);
         SealConfig::credential(&name).map_err(|why| {
@@ -26,22 +30,37 @@ pub fn text(context: &mut Context, config: &KmsConfig) -> Result<String, Failure
         credentials += &format!("# systemd-creds encrypt --name={word} - /etc/credstore.encrypted/{word}\n");
         credentials += &format!("LoadCredentialEncrypted={}\n", name.replace('%', "%%"));
     }
-    let command = command_line(context, &["kms", "serve"]);
-    let homes = homes(context, &command)?;
+    let hidden = hidden_folders(context, command)?;
     Ok(format!(
-        "[Unit]\nDescription=Strongroom: AWS KMS uses its keys\nWants=network-online.target\n\
-         After=network-online.target\n{}\n\
+        "[Unit]\nDescription=Strongroom: AWS KMS uses its keys\n{AFTER_NETWORK}{}\n\
          [Service]\nType=notify\n{owner}ExecStart={}\n{credentials}\
          Restart=always\nRestartSec=2\n\
-         # After a wrong password: another try would lock the user.\n\
-         RestartPreventExitStatus={STAYS_DOWN}\n\
+         # A restart does not help after a wrong configuration, and with a wrong password it would lock the user.\n{}\
          # Port 443 without root.\n\
          AmbientCapabilities=CAP_NET_BIND_SERVICE\nCapabilityBoundingSet=CAP_NET_BIND_SERVICE\n\
          UMask=0077\nLimitNOFILE=100000\n\
-         ProtectSystem=strict\nReadWritePaths={folder}\n{homes}PrivateTmp=yes\n\
+         ProtectSystem=strict\nReadWritePaths={folder}\n{hidden}\
          RestrictAddressFamilies=AF_UNIX AF_INET AF_INET6\nRestrictSUIDSGID=yes\n{WALLS}\n\
          [Install]\nWantedBy=multi-user.target\n",
         begin(context)?,
-        exec_start(&command),
+        exec_start(command.words()),
+        restart_exceptions(),
     ))
+}
+
+/// Names what the service needs in order to start. The configuration may get it after the unit is printed.
+fn warn_of_missing_settings(context: &Context, config: &KmsConfig) {
+    if config.certificate.is_none() || config.private_key.is_none() {
+        notice(
+            "The service cannot start without `certificate` and `private_key`, in [kms] or as options."
+                .into(),
+        );
+    }
+    if config.users.is_empty() && context.options.identity.password_file.is_none() {
+        notice(
+            "The service cannot start without a password, and the unit gets none from the environment or the terminal. Add \
+             [[kms.user]] to the configuration or give --password-file, and print the unit again."
+                .into(),
+        );
+    }
 }

@@ -3,6 +3,7 @@
 use super::certificates::{self, HostKey};
 use super::listeners::{self, Admission, HANDSHAKE_TIMEOUT};
 use crate::output::Failure;
+use crate::service::bind_failure;
 use crate::service::newcomers::{Limited, Newcomer};
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr, TcpListener};
@@ -46,10 +47,12 @@ type Wire = Limited<TcpStream>;
 pub fn listen(address: SocketAddr) -> std::result::Result<TcpListener, Failure> {
     TcpListener::bind(address).map_err(|error| {
         let is_walled = error.raw_os_error() == Some(libc::EAFNOSUPPORT);
-        Failure::new(format!("The service cannot listen at {address}: {error}.")).next(match is_walled {
-            true => "give its unit a network, as examples/hosts/README.md shows.",
-            false => "name another address with `listen` in [service], or with --listen.",
-        })
+        let failure =
+            Failure::new(format!("The service cannot listen at {address}: {error}.")).next(match is_walled {
+                true => "give its unit a network, as examples/hosts/README.md shows.",
+                false => "name another address with `listen` in [service], or with --listen.",
+            });
+        bind_failure(failure, &error)
     })
 }
 

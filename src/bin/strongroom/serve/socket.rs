@@ -1,12 +1,18 @@
 //! The sockets of the service: from systemd, or made here.
 
 use crate::output::Failure;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::fs::Permissions;
 use std::io::ErrorKind;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
+use std::time::{Duration, Instant};
 use strongroom::config::ServiceConfig;
+
+/// How long a service that cannot start closes connections. systemd disables a socket that starts its service 20 times in
+/// 2 seconds, which programs that reconnect would otherwise cause.
+const REJECTION_PERIOD: Duration = Duration::from_secs(1);
 
 /// The sockets that systemd opened for this process.
 pub fn of_systemd() -> Result<Vec<UnixListener>, Failure> {
@@ -14,6 +20,21 @@ pub fn of_systemd() -> Result<Vec<UnixListener>, Failure> {
         Failure::new(format!("Socket {number} of systemd is no Unix socket that takes connections."))
             .next("give each ListenStream= in strongroom-serve.socket the path of a socket.")
     })
+}
+
+/// Closes the connections at systemd's sockets, for a service that cannot start.
+///
+/// systemd keeps listening after the service has ended. A connection left in the queue would block its program, and start
+/// the service again at once. This way programs get an error, and the first one after the repair starts the service.
+pub fn reject_clients(sockets: &[UnixListener]) {
+    let sockets: Vec<_> = sockets.iter().filter(|socket| socket.set_nonblocking(true).is_ok()).collect();
+    let mut waiting: Vec<_> = sockets.iter().map(|socket| PollFd::new(socket, PollFlags::IN)).collect();
+    let deadline = Instant::now() + REJECTION_PERIOD;
+    while let Some(left) = deadline.checked_duration_since(Instant::now()).filter(|_| !sockets.is_empty()) {
+        // After an error of either call, the loop retries until the deadline.
+        let _ = poll(&mut waiting, Some(&Timespec::try_from(left).unwrap_or_default()));
+        sockets.iter().for_each(|socket| drop(socket.accept()));
+    }
 }
 
 /// A new socket where the configuration says.

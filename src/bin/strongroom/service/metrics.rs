@@ -1,6 +1,7 @@
 //! Numbers for a monitor: OpenMetrics over HTTP. A thread of their own serves them, so that a monitor gets them even while
 //! all others wait for etcd or for the disk.
 
+use super::bind_failure;
 use super::newcomers::Newcomers;
 use crate::output::Failure;
 use http_body_util::Full;
@@ -16,6 +17,7 @@ use std::convert::Infallible;
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 use std::time::Duration;
+use strongroom::config::parse_listen_address;
 use strongroom_client::text::escape_with;
 
 /// The longest time for one connection, and the most connections at once.
@@ -28,7 +30,7 @@ const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=
 #[derive(clap::Args)]
 pub struct Options {
     /// Serve metrics (OpenMetrics) at http://ADDRESS/metrics [default: `metrics` of the configuration].
-    #[arg(long, value_name = "ADDRESS")]
+    #[arg(long, value_name = "ADDRESS", value_parser = parse_listen_address)]
     metrics: Option<SocketAddr>,
     /// Let that be an address that other machines reach.
     #[arg(long, requires = "metrics")]
@@ -42,10 +44,10 @@ pub trait Source: Send + Sync + 'static {
 }
 
 impl Options {
-    /// Serves the numbers until the process ends, if an option or the configuration gives an address.
-    pub fn serve(&self, configured: Option<SocketAddr>, source: impl Source) -> Result<(), Failure> {
-        let Some(address) = self.metrics.or(configured) else { return Ok(()) };
-        if self.metrics.is_some() && !address.ip().is_loopback() && !self.metrics_from_network {
+    /// The address that the option or the configuration gives, if any.
+    pub fn address(&self, configured: Option<SocketAddr>) -> Result<Option<SocketAddr>, Failure> {
+        let Some(address) = self.metrics else { return Ok(configured) };
+        if !address.ip().is_loopback() && !self.metrics_from_network {
             let port = address.port();
             return Err(Failure::usage(format!("{address} can be reached from other machines.")).next(
                 format!(
@@ -53,10 +55,17 @@ impl Options {
                 ),
             ));
         }
+        Ok(Some(address))
+    }
+
+    /// Serves the numbers until the process ends, if an option or the configuration gives an address.
+    pub fn serve(&self, configured: Option<SocketAddr>, source: impl Source) -> Result<(), Failure> {
+        let Some(address) = self.address(configured)? else { return Ok(()) };
         let failed = |error: std::io::Error| {
-            Failure::new(format!("Metrics cannot be served on {address}."))
-                .because(error)
-                .next("choose another address with --metrics, or stop what uses it.")
+            let failure = Failure::new(format!("Metrics cannot be served on {address}."))
+                .because(&error)
+                .next("choose another address with --metrics, or stop what uses it.");
+            bind_failure(failure, &error)
         };
         let listener = TcpListener::bind(address).map_err(failed)?;
         listener.set_nonblocking(true).map_err(failed)?;
