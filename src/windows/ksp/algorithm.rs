@@ -39,9 +39,25 @@ pub static ALL: [Algorithm; 4] = [
     ecdsa("ECDSA_P521", ("nistP521", b"\x06\x05\x2b\x81\x04\x00\x23"), 521, BCRYPT_ECDSA_PUBLIC_P521_MAGIC),
 ];
 
+/// Whether this is the algorithm `ECDSA`, whose curve is set as a property of the new key.
+pub fn is_generic(name: &str) -> bool {
+    name.eq_ignore_ascii_case("ECDSA")
+}
+
 impl Algorithm {
+    /// `ECDSA` stands for its default curve, P-256.
     pub fn named(name: &str) -> Result<&'static Algorithm> {
+        let name = if is_generic(name) { "ECDSA_P256" } else { name };
         ALL.iter().find(|algorithm| algorithm.name.eq_ignore_ascii_case(name)).ok_or(NTE_NOT_SUPPORTED)
+    }
+
+    /// ECDSA with this curve. Windows has two names for each: `nistP256` and `secP256r1`.
+    pub fn with_curve(curve: &str) -> Result<&'static Algorithm> {
+        let has_curve = |algorithm: &&Algorithm| {
+            let names = [algorithm.curve.0, &format!("secP{}r1", algorithm.lengths[0])];
+            !algorithm.is_rsa() && names.iter().any(|name| name.eq_ignore_ascii_case(curve))
+        };
+        ALL.iter().find(has_curve).ok_or(NTE_NOT_SUPPORTED)
     }
 
     /// The algorithm of a key of the token, if Windows can use it.

@@ -1,10 +1,10 @@
-//! A key that a program has open: a pair of the token, by its label, or one that is still to be made.
+//! A key that a program has open: a pair of the token, by its CKA_UNIQUE_ID or its label, or one that is still to be made.
 
-use crate::Result;
 use crate::algorithm::{Algorithm, PublicKey};
 use crate::fields::{Answers, Template, Value, Variant, Word};
 use crate::padding::Work;
 use crate::token::{Repeat, Token};
+use crate::{Result, system};
 use cryptoki_sys::*;
 use std::sync::{Arc, Mutex};
 use strongroom_client::command::Connection;
@@ -14,6 +14,7 @@ use windows_sys::Win32::Foundation::*;
 use windows_sys::Win32::Security::Cryptography::*;
 
 pub struct Key {
+    /// As the program gave it: a label or a CKA_UNIQUE_ID. Empty for an ephemeral key, which cannot be finalised.
     pub name: String,
     /// The program asked for a key of the machine. All keys are the token's, so this is only told back.
     pub is_of_machine: bool,
@@ -29,8 +30,11 @@ pub enum State {
 /// What a program has set before it finalises a key.
 #[derive(Clone)]
 pub struct Draft {
-    pub token: Arc<Token>,
+    /// `None` for a key without a name.
+    pub token: Option<Arc<Token>>,
     pub algorithm: &'static Algorithm,
+    /// The program asked for `ECDSA`, and has not chosen a curve yet.
+    pub accepts_any_curve: bool,
     pub bits: u32,
     /// NCRYPT_ALLOW_SIGNING_FLAG and NCRYPT_ALLOW_DECRYPT_FLAG.
     pub usage: u32,
@@ -94,12 +98,45 @@ impl Attributes {
     }
 }
 
-/// The keys of the token, or those with this label, the user's own first. Without a PIN, only public halves show.
-fn find(token: &Token, session: &Connection, label: Option<&str>) -> error::Result<Vec<u64>> {
-    let class = if token.has_pin() { CKO_PRIVATE_KEY } else { CKO_PUBLIC_KEY };
+/// The keys of the token, or those with this attribute value, the user's own first. Without a PIN, only public halves show.
+fn find(token: &Token, session: &Connection, term: Option<(u64, &[u8])>) -> error::Result<Vec<u64>> {
+    find_in_class(session, if token.has_pin() { CKO_PRIVATE_KEY } else { CKO_PUBLIC_KEY }, term)
+}
+
+fn find_in_class(session: &Connection, class: u64, term: Option<(u64, &[u8])>) -> error::Result<Vec<u64>> {
     let mut template = vec![(CKA_CLASS, Value::Number(class)), (CKA_TOKEN, Value::Flag(true))];
-    template.extend(label.map(|label| (CKA_LABEL, Value::Bytes(label.into()))));
+    template.extend(term.map(|(kind, value)| (kind, Value::Bytes(value.into()))));
     session.ask("find", &[("template", &template)])
+}
+
+/// The key with this CKA_UNIQUE_ID, else the one with this label. The id comes first, so that no label can take over a
+/// certificate's link.
+fn find_by_name(token: &Token, session: &Connection, name: &str) -> error::Result<Option<u64>> {
+    let first = |kind, value: &[u8]| Ok(find(token, session, Some((kind, value)))?.first().copied());
+    let is_uuid = name.split('-').map(str::len).eq([8, 4, 4, 4, 12]);
+    if is_uuid {
+        if let Some(key) = first(CKA_UNIQUE_ID, name.as_bytes())? {
+            return Ok(Some(key));
+        }
+        if let Some(info) = public_key_of_other_half(token, session, name)?
+            && let Some(key) = first(CKA_PUBLIC_KEY_INFO, &info)?
+        {
+            return Ok(Some(key));
+        }
+    }
+    first(CKA_LABEL, name.as_bytes())
+}
+
+/// The SubjectPublicKeyInfo of the pair whose other half has this CKA_UNIQUE_ID. Each half has an id of its own, and programs
+/// such as .NET open a key and read its properties before they set its PIN.
+fn public_key_of_other_half(token: &Token, session: &Connection, id: &str) -> error::Result<Option<Vec<u8>>> {
+    if !token.has_pin() {
+        // The token does not show the private key yet, but the certificate that is linked to it has its public key.
+        return Ok(system::linked_public_key(id));
+    }
+    let halves = find_in_class(session, CKO_PUBLIC_KEY, Some((CKA_UNIQUE_ID, id.as_bytes())))?;
+    let half = halves.first().map(|half| Attributes::read(session, *half, READ.len())).transpose()?;
+    Ok(half.map(|half| half.bytes(CKA_PUBLIC_KEY_INFO).to_vec()))
 }
 
 /// The names of all keys that Windows can use, each once.
@@ -123,8 +160,7 @@ pub fn list(token: &Token) -> Result<Vec<(String, &'static Algorithm)>> {
 
 impl Pair {
     pub fn open(token: Arc<Token>, name: &str) -> Result<Pair> {
-        let found =
-            token.run(Repeat::Freely, |session| Ok(find(&token, session, Some(name))?.first().copied()))?;
+        let found = token.run(Repeat::Freely, |session| find_by_name(&token, session, name))?;
         Pair::read(token, found.ok_or(NTE_BAD_KEYSET)?)
     }
 
@@ -186,7 +222,8 @@ impl Pair {
         })
     }
 
-    /// Destroys all versions of the key, with their public halves.
+    /// Destroys the key with its public half. The active version takes all others with it. A retired or pending version goes
+    /// alone, so that deleting an old certificate with its key leaves the key that is in use.
     pub fn delete(&self) -> Result<()> {
         needs_pin(&self.token)?;
         delete(&self.token, self.handle)
@@ -213,7 +250,7 @@ fn whole(session: &Connection, purpose: &'static str, work: &Work) -> error::Res
 
 fn delete(token: &Token, key: u64) -> Result<()> {
     token.run(Repeat::Freely, |session| {
-        let mut all: Vec<u64> = session.ask("versions", &[("key", &key)])?;
+        let mut all: Vec<u64> = session.ask("meant_versions", &[("key", &key)])?;
         for version in all.clone() {
             all.extend(session.ask::<Vec<u64>>("public_halves", &[("key", &version)])?);
         }
@@ -221,16 +258,32 @@ fn delete(token: &Token, key: u64) -> Result<()> {
     })
 }
 
+impl State {
+    pub fn token(&self) -> Option<&Token> {
+        match self {
+            State::Draft(draft) => draft.token.as_deref(),
+            State::Made(pair) => Some(&pair.token),
+        }
+    }
+}
+
 impl Draft {
+    /// `NTE_NOT_SUPPORTED` for a key without a name: the provider makes no ephemeral keys.
+    fn token(&self) -> Result<&Arc<Token>> {
+        self.token.as_ref().ok_or(NTE_NOT_SUPPORTED)
+    }
+
     /// The keys that have the name already. `NTE_EXISTS` if there are some, and they are to stay.
     pub fn namesakes(&self, name: &str) -> Result<Vec<u64>> {
-        let found = self.token.run(Repeat::Freely, |session| find(&self.token, session, Some(name)))?;
+        let (token, label) = (self.token()?, (CKA_LABEL, name.as_bytes()));
+        let found = token.run(Repeat::Freely, |session| find(token, session, Some(label)))?;
         if found.is_empty() || self.overwrites { Ok(found) } else { Err(NTE_EXISTS) }
     }
 
     /// Makes the pair on the token. A key that it overwrites goes only when the new one is there.
     pub fn finalize(&self, name: &str) -> Result<Pair> {
-        needs_pin(&self.token)?;
+        let token = self.token()?;
+        needs_pin(token)?;
         let namesakes = self.namesakes(name)?;
         let (mechanism, size) = self.algorithm.generation(self.bits);
         let may = |flag| Value::Flag(self.usage & flag != 0);
@@ -243,20 +296,20 @@ impl Draft {
             [(CKA_PRIVATE, true), (CKA_SENSITIVE, true), (CKA_EXTRACTABLE, false), (CKA_UNWRAP, false)];
         let kept = kept.map(|(kind, flag)| (kind, Value::Flag(flag)));
         let private = half([&kept[..], &[(CKA_SIGN, signs), (CKA_DECRYPT, decrypts)]].concat());
-        let (_, made): (u64, u64) = self.token.run(Repeat::Never, |session| {
+        let (_, made): (u64, u64) = token.run(Repeat::Never, |session| {
             session.ask(
                 "generate_key_pair",
                 &[("mechanism", &Word(mechanism)), ("public", &public), ("private", &private)],
             )
         })?;
         for namesake in namesakes {
-            match delete(&self.token, namesake) {
+            match delete(token, namesake) {
                 // Another user's key stays, and is found after the user's own.
                 Ok(()) | Err(NTE_PERM | NTE_BAD_KEYSET) => {}
                 Err(error) => return Err(error),
             }
         }
-        Pair::read(Arc::clone(&self.token), made)
+        Pair::read(Arc::clone(token), made)
     }
 }
 
@@ -282,10 +335,10 @@ impl Key {
 
     /// From now on, the key is used with this PIN. A wrong one shows here already, unless the key is still to be made.
     pub fn set_pin(&self, pin: Option<String>) -> Result<()> {
-        let token = Token::configured(pin)?;
         match &mut *locked(&self.state) {
-            State::Draft(draft) => draft.token = token,
-            State::Made(pair) => *pair = Arc::new(Pair::open(token, &self.name)?),
+            State::Draft(Draft { token: None, .. }) => {}
+            State::Draft(draft) => draft.token = Some(Token::configured(pin)?),
+            State::Made(pair) => *pair = Arc::new(Pair::open(Token::configured(pin)?, &self.name)?),
         }
         Ok(())
     }

@@ -67,7 +67,8 @@ pub unsafe fn padding(info: *const c_void, flags: u32) -> Result<Padding> {
     unsafe {
         match flags & !NCRYPT_SILENT_FLAG {
             0 | NCRYPT_PAD_PKCS1_FLAG if info.is_null() => Ok(Padding::Unnamed),
-            0 | NCRYPT_NO_PADDING_FLAG => Ok(Padding::None),
+            0 => Ok(Padding::None),
+            NCRYPT_NO_PADDING_FLAG => Ok(Padding::Raw),
             NCRYPT_PAD_PKCS1_FLAG => Ok(Padding::Pkcs1 {
                 hash: text(info.cast::<BCRYPT_PKCS1_PADDING_INFO>().read_unaligned().pszAlgId)?,
             }),

@@ -10,6 +10,8 @@ pub enum Padding {
     /// The caller gave no structure. For RSA that means PKCS#1 v1.5, and signtool leaves the hash to its length.
     Unnamed,
     None,
+    /// NCRYPT_NO_PADDING_FLAG: the caller pads.
+    Raw,
     /// Without a hash, the data is signed as it is: TLS 1.0 and Java ask for that.
     Pkcs1 {
         hash: Option<String>,
@@ -90,7 +92,7 @@ impl Padding {
             Padding::Oaep { .. } => Err(NTE_BAD_FLAGS),
             Padding::Pss { .. } if !algorithm.is_rsa() => Err(NTE_BAD_FLAGS),
             _ if !algorithm.is_rsa() => Work::plain("CKM_ECDSA", digest),
-            Padding::None => Err(NTE_BAD_FLAGS),
+            Padding::None | Padding::Raw => Err(NTE_BAD_FLAGS),
             Padding::Unnamed => {
                 with_info(HASHES.iter().find(|hash| hash.2 == digest.len()).ok_or(NTE_INVALID_PARAMETER)?)
             }
@@ -108,6 +110,7 @@ impl Padding {
         match self {
             _ if !algorithm.is_rsa() => Err(NTE_NOT_SUPPORTED),
             Padding::Unnamed | Padding::Pkcs1 { .. } => Work::plain("CKM_RSA_PKCS", data),
+            Padding::Raw => Work::plain("CKM_RSA_X_509", data),
             Padding::Oaep { hash, label } => {
                 let parameters = Hash::named(&hash)?.parameters("oaep", "label", label);
                 Ok(Work { mechanism: Word("CKM_RSA_PKCS_OAEP"), parameters, data })

@@ -3,13 +3,12 @@
 use crate::{Result, system};
 use serde::Deserialize;
 use std::path::{Path, PathBuf};
-use strongroom_client::{Address, RemoteSlot, place, text};
-use windows_sys::Win32::Foundation::NTE_DEVICE_NOT_FOUND;
+use strongroom_client::{Address, RemoteSlot, place};
+use windows_sys::Win32::Foundation::{NTE_DEVICE_NOT_FOUND, NTE_PERM};
+use windows_sys::core::HRESULT;
 
 /// The name of the password in the credential store.
 const TARGET: &str = "Strongroom";
-/// The password's file, beside the configuration.
-const FILE: &str = "password";
 
 /// What the provider needs of the configuration. `strongroom doctor` checks all of it.
 #[derive(Deserialize)]
@@ -34,15 +33,34 @@ pub fn read() -> Result<(RemoteSlot, Option<String>)> {
     };
     let file = place::find()
         .ok_or_else(|| missing("there is no configuration: `strongroom enroll` writes one".into()))?;
-    let slot = slot(&file).map_err(|why| missing(format!("{}: {why}", file.display())))?;
+    let unusable = |why: String| missing(format!("{}: {why}", file.display()));
+    let text = place::read_text(&file).map_err(|error| {
+        if place::is_denial(&error) { denied(&file) } else { unusable(error.to_string()) }
+    })?;
+    let slot = slot(&file, &text).map_err(unusable)?;
     let stored = system::credential(TARGET)
         .and_then(|(name, password)| Some(format!("{name}:{}", utf_16(&password)?)));
-    let in_file = || Some(text(&file.with_file_name(FILE)).ok()?.trim_end_matches(['\r', '\n']).to_owned());
-    Ok((slot, stored.or_else(in_file)))
+    Ok((slot, stored.or_else(|| pin_in(&place::password_file(&file)))))
 }
 
-fn slot(file: &Path) -> std::result::Result<RemoteSlot, String> {
-    let read: File = toml::from_str(&text(file)?).map_err(|error| error.message().to_owned())?;
+/// The error for a file that this account may not read.
+pub fn denied(file: &Path) -> HRESULT {
+    system::explain(format_args!(
+        "{}: access is denied: `strongroom windows grant ACCOUNT` lets an account read the machine's configuration",
+        file.display()
+    ));
+    NTE_PERM
+}
+
+/// An unusable file is not an error here, because the program may still set a PIN.
+fn pin_in(file: &Path) -> Option<String> {
+    place::read_pin(file)
+        .inspect_err(|error| system::explain(format_args!("{}: {error}", file.display())))
+        .ok()?
+}
+
+fn slot(file: &Path, text: &str) -> std::result::Result<RemoteSlot, String> {
+    let read: File = toml::from_str(text).map_err(|error| error.message().to_owned())?;
     let at_hosts = |slot: Slot| Some((slot.service?, slot.service_identity?, slot.service_slot));
     let (service, identity, theirs) =
         read.slot.into_iter().find_map(at_hosts).ok_or("no slot is on other hosts")?;
@@ -53,12 +71,6 @@ fn slot(file: &Path) -> std::result::Result<RemoteSlot, String> {
         service.filter(|hosts| !hosts.is_empty()).ok_or("service is no list of \"tls:HOST:PORT\"")?;
     let identity = Some(file.parent().unwrap_or(Path::new("")).join(identity));
     Ok(RemoteSlot { id: 0, service, account: None, identity, theirs })
-}
-
-/// A file as Notepad or PowerShell saves it.
-fn text(file: &Path) -> std::result::Result<String, String> {
-    let bytes = text::read_small(file).map_err(|error| error.to_string())?;
-    text::text(&bytes).map_err(|line| format!("line {line} is no text"))
 }
 
 /// Without the zero at its end.

@@ -73,13 +73,13 @@ table! {
 
     fn GetProviderProperty(provider: Handle, property: PCWSTR, to: *mut u8, room: u32, length: *mut u32, flags: u32) {
         PROVIDERS.find(provider).and(allow(flags, OF_PROPERTIES))?;
-        Output::new(to, room, length)?.put(&properties::of_provider(&name(property)?)?)
+        Output::new(to, room, length)?.put(&properties::of_provider(&name(property)?, flags)?)
     }
 
     fn SetProviderProperty(provider: Handle, property: PCWSTR, value: *const u8, length: u32, flags: u32) {
         let provider = PROVIDERS.find(provider)?;
         allow(flags, OF_PROPERTIES)?;
-        properties::set_of_provider(&provider, &name(property)?, &input(value, length)?)
+        properties::set_of_provider(&provider, &name(property)?, &input(value, length)?, flags)
     }
 
     fn IsAlgSupported(provider: Handle, algorithm: PCWSTR, flags: u32) {
@@ -112,27 +112,31 @@ table! {
     }
 
     // Any key spec will do: certificates are linked with 0, and old programs say AT_SIGNATURE.
-    fn OpenKey(provider: Handle, key: *mut Handle, label: PCWSTR, _: u32, flags: u32) {
-        let (provider, key, label) = (PROVIDERS.find(provider)?, Place::new(key)?, name(label)?);
+    fn OpenKey(provider: Handle, key: *mut Handle, key_name: PCWSTR, _: u32, flags: u32) {
+        let (provider, key, key_name) = (PROVIDERS.find(provider)?, Place::new(key)?, name(key_name)?);
         allow(flags, NCRYPT_MACHINE_KEY_FLAG | NCRYPT_AUTHORITY_KEY_FLAG)?;
-        let pair = Arc::new(Pair::open(provider.token()?, &label)?);
-        KEYS.add(Key::new(label, flags, State::Made(pair))).map(|handle| key.put(handle))
+        let pair = Arc::new(Pair::open(provider.token()?, &key_name)?);
+        KEYS.add(Key::new(key_name, flags, State::Made(pair))).map(|handle| key.put(handle))
     }
 
     fn CreatePersistedKey(provider: Handle, key: *mut Handle, algorithm: PCWSTR, label: PCWSTR, spec: u32, flags: u32) {
         let (provider, key) = (PROVIDERS.find(provider)?, Place::new(key)?);
         allow(flags, NCRYPT_MACHINE_KEY_FLAG | NCRYPT_OVERWRITE_KEY_FLAG)?;
-        let algorithm = Algorithm::named(&name(algorithm)?)?;
-        // A key without a name is for the moment, and no business of a token.
-        let label = memory::text(label)?.filter(|label| !label.is_empty()).ok_or(NTE_NOT_SUPPORTED)?;
+        let algorithm_name = name(algorithm)?;
+        let algorithm = Algorithm::named(&algorithm_name)?;
+        // Programs create a key without a name to read its `Lengths`. That needs no token, and FinalizeKey refuses it.
+        let label = memory::text(label)?.unwrap_or_default();
         let draft = Draft {
-            token: provider.token()?,
+            token: if label.is_empty() { None } else { Some(provider.token()?) },
             algorithm,
+            accepts_any_curve: algorithm::is_generic(&algorithm_name),
             bits: algorithm.lengths[3],
             usage: properties::uses(algorithm.is_rsa() && spec != AT_SIGNATURE),
             overwrites: flags & NCRYPT_OVERWRITE_KEY_FLAG != 0,
         };
-        draft.namesakes(&label)?;
+        if !label.is_empty() {
+            draft.namesakes(&label)?;
+        }
         KEYS.add(Key::new(label, flags, State::Draft(draft))).map(|handle| key.put(handle))
     }
 
@@ -147,13 +151,13 @@ table! {
     fn GetKeyProperty(_: Handle, key: Handle, property: PCWSTR, to: *mut u8, room: u32, length: *mut u32, flags: u32) {
         let key = KEYS.find(key)?;
         allow(flags, OF_PROPERTIES)?;
-        Output::new(to, room, length)?.put(&properties::of_key(&key, &name(property)?)?)
+        Output::new(to, room, length)?.put(&properties::of_key(&key, &name(property)?, flags)?)
     }
 
     fn SetKeyProperty(_: Handle, key: Handle, property: PCWSTR, value: *const u8, length: u32, flags: u32) {
         let key = KEYS.find(key)?;
         allow(flags, OF_PROPERTIES)?;
-        properties::set_of_key(&key, &name(property)?, &input(value, length)?)
+        properties::set_of_key(&key, &name(property)?, &input(value, length)?, flags)
     }
 
     fn ExportKey(

@@ -4,12 +4,14 @@
 
 use crate::fields::{Present, Variant};
 use crate::{Result, settings, system};
+use std::fs::File;
+use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
-use strongroom_client::RemoteSlot;
 use strongroom_client::command::{Connection, Unreached};
 use strongroom_client::error::{self, Error};
 use strongroom_client::lock::locked;
+use strongroom_client::{RemoteSlot, place};
 use windows_sys::Win32::Foundation::*;
 use windows_sys::core::HRESULT;
 
@@ -62,6 +64,11 @@ impl Token {
     /// Whether its sessions are logged in.
     pub fn has_pin(&self) -> bool {
         self.pin.is_some()
+    }
+
+    /// The file with this client's key.
+    pub fn identity_file(&self) -> Option<&Path> {
+        self.slot.identity.as_deref()
     }
 
     /// Runs `work` in a session.
@@ -127,10 +134,16 @@ impl Token {
             if !way.was_there || begun.elapsed() >= AWAY {
                 // Further calls do not wait, until a host has answered again.
                 way.was_there = false;
-                return Err(NTE_DEVICE_NOT_READY);
+                return Err(self.unreachable());
             }
             std::thread::sleep(PAUSE);
         }
+    }
+
+    /// Why no host could be reached.
+    fn unreachable(&self) -> HRESULT {
+        let is_denied = |file: &&Path| File::open(file).is_err_and(|error| place::is_denial(&error));
+        self.identity_file().filter(is_denied).map_or(NTE_DEVICE_NOT_READY, settings::denied)
     }
 
     fn session_at(&self, host: usize) -> std::result::Result<Connection, Unreached> {

@@ -62,7 +62,10 @@ pub fn length(mut file: &File) -> io::Result<Option<u64>> {
 /// The file that is found, else the machine's if this account may make it, else the account's.
 pub fn usual_configuration() -> PathBuf {
     let of_machine = || place::of_machine().filter(|file| tempfile::tempfile_in(folder_of(file)).is_ok());
-    place::find().or_else(of_machine).or_else(place::of_account).unwrap_or_else(|| "config.toml".into())
+    place::find_accessible()
+        .or_else(of_machine)
+        .or_else(place::of_account)
+        .unwrap_or_else(|| "config.toml".into())
 }
 
 /// As cmd and PowerShell take it.
