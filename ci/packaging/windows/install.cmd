@@ -36,7 +36,8 @@ call :replace "%~dp0x86\strongroom-ksp.dll" "%narrow%"
 if errorlevel 1 goto failed
 "%programs%\strongroom.exe" windows register
 if errorlevel 1 goto failed
-echo Next: "%programs%\strongroom.exe" enroll LINE
+echo Next, for services: "%programs%\strongroom.exe" enroll --machine LINE
+echo For one person's programs, leave --machine out and use their ordinary prompt.
 exit /b 0
 
 :replace

@@ -2,16 +2,20 @@
 //!
 //! `calls` has the calls into Windows. `context`, `serve` and `system` stand in for Linux's files, which name them by `#[path]`.
 
+mod access;
 pub mod calls;
+mod doctor;
 mod link;
+pub mod machine;
+mod password;
+
+pub use doctor::findings;
 
 use crate::Run;
 use crate::context::Context;
-use crate::doctor::Finding;
 use crate::output::{Answer, Failure, Outcome};
 use serde_json::json;
 use std::io::{self, ErrorKind};
-use strongroom::token::Role;
 use strongroom_client::place::PROVIDER;
 
 /// The provider's file. Windows looks for it in its system folder.
@@ -28,15 +32,12 @@ pub enum Command {
     Unregister,
     /// Put a key's certificate into Windows' store, so that programs find the key by it.
     Link(link::Link),
-    /// Keep a user's password in this account's credential store, where the provider finds it.
-    Password {
-        /// The crypto user (CU) as whom this account's programs log in.
-        #[arg(required_unless_present = "forget")]
-        name: Option<String>,
-        /// Take the password out of the store instead.
-        #[arg(long, conflicts_with = "name")]
-        forget: bool,
-    },
+    /// Store a user's password where the provider finds it: for this account, or with --machine for services.
+    Password(password::Password),
+    /// Let a service's account read the machine's configuration, client key and password. Needs an administrator.
+    ///
+    /// The account can then use all keys of the user whose password is stored there.
+    Grant(access::Grant),
 }
 
 impl Run for Command {
@@ -53,13 +54,8 @@ impl Run for Command {
                 Ok(Answer::done(format!("The {PROVIDER} {state} registered."), provider))
             }
             Command::Link(link) => link.run(context),
-            Command::Password { name: Some(name), .. } => keep_password(context, name),
-            Command::Password { name: None, .. } => {
-                let was = calls::delete_credential(CREDENTIAL).map_err(refused("forget the password"))?;
-                let sentence =
-                    if was { "The password is forgotten." } else { "This account keeps no password." };
-                Ok(Answer::done(sentence, json!({ "forgotten": was })))
-            }
+            Command::Password(password) => password.run(context),
+            Command::Grant(grant) => grant.run(context),
         }
     }
 }
@@ -73,34 +69,4 @@ fn refused(what: &str) -> impl Fn(io::Error) -> Failure {
             _ => failure,
         }
     }
-}
-
-/// Logs in first: programs that tried a wrong password again and again would lock the user.
-fn keep_password(context: &mut Context, name: &str) -> Outcome {
-    context.options.identity.user = Some(name.to_owned());
-    let password = context.log_in(Some(Role::User))?.password.unwrap_or_default();
-    let password = str::from_utf8(&password).map_err(|_| {
-        Failure::new("Windows keeps only passwords that are text.").next("take another password.")
-    })?;
-    calls::write_credential(CREDENTIAL, name, password).map_err(refused("keep the password"))?;
-    let sentence =
-        format!("This account's programs log in as {name}, until `strongroom windows password --forget`.");
-    Ok(Answer::done(sentence, json!({ "username": name, "credential": CREDENTIAL })))
-}
-
-/// What `doctor` says about the provider and its password.
-pub fn findings() -> [Finding; 2] {
-    let provider = match calls::open_provider(PROVIDER) {
-        Ok(()) => Finding::ok("provider", format!("Windows opens the {PROVIDER}")),
-        Err(error) => Finding::look(
-            "provider",
-            format!("Windows does not open the {PROVIDER}: {error}"),
-            format!("Put {IMAGE} into the system folder, and run `strongroom windows register`."),
-        ),
-    };
-    let password = match calls::credential_user(CREDENTIAL) {
-        Some(name) => Finding::ok("password", format!("this account keeps that of {name}")),
-        None => Finding::none("password", "this account keeps none"),
-    };
-    [provider, password]
 }
