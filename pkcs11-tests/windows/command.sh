@@ -64,19 +64,23 @@ step "binary data comes back through pipes, on Linux too" exe_by_pipes
 
 step "certificate request" exe certificate request exe-rsa --host www.example.org --out exe.csr
 step "OpenSSL verifies the request" saying "verify OK" openssl req -in exe.csr -noout -verify
-step "certificate self-sign" exe certificate self-sign exe-é --subject CN=exe --ca --out exe.crt
+step "certificate self-sign" exe certificate self-sign exe-é --subject CN=exe,O=Example --ca --out exe.crt
 step "OpenSSL verifies the certificate" openssl verify -check_ss_sig -CAfile exe.crt exe.crt
 exe_thumbprint=$(openssl x509 -in exe.crt -noout -fingerprint -sha1 | sed 's/.*=//; s/://g')
 fails "windows link refuses another key's certificate" "certificate of the key exe-rsa" exe windows link exe-rsa exe.crt
 step "windows link takes a file" saying "thumbprint is $exe_thumbprint" exe windows link exe-é exe.crt
+cp "$work/output" exe.linked
+step "it prints the subject as it was typed" grep -E "of CN=exe, ?O=Example " exe.linked
 "$strongroom" certificate import exe.crt >/dev/null
 step "windows link finds the token's certificate" saying "LocalMachine.*$exe_thumbprint" exe windows link exe-é --machine --json
+step "windows link --machine warns that TLS needs the machine's enrolment" \
+    saying "Services and TLS read .*enroll --machine" exe windows link exe-é --machine
 
 # The provider's password
 
 fails "windows password refuses a wrong one" "password of user is wrong" with_password not-the-password windows password user
 step "windows password keeps the right one" exe windows password user
-step "doctor finds the host and the password" saying "$host.*answers in.*keeps that of user" exe doctor --json
+step "doctor finds the host and the password" saying "$host.*answers in.*keeps that of user.*services and TLS need" exe doctor --json
 step "windows password --forget" saying "is forgotten" exe windows password --forget
 
 # What needs no token, and mistakes

@@ -3,6 +3,7 @@
 #include <bcrypt.h>
 #include <ncrypt.h>
 #include <wincred.h>
+#include <wincrypt.h>
 #include <wchar.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -42,6 +43,7 @@ static struct {
 
 #define SILENT 0x40
 #define MACHINE 0x20
+#define PERSIST_ONLY 0x40000000
 #define INCORRECT_PASSWORD ((S)0x80090033)
 #define DEVICE_NOT_READY ((S)0x80090030)
 #define DEVICE_NOT_FOUND ((S)0x80090035)

@@ -13,14 +13,16 @@ openssl genpkey -quiet -algorithm RSA -out rsa.key
 encrypt() { openssl pkeyutl -encrypt -inkey rsa.key -in secret -out "secret.$1" "${@:2}"; }
 oaep=(-pkeyopt rsa_padding_mode:oaep)
 encrypt pkcs1
+{ head -c 224 /dev/zero && cat secret; } >block
+openssl pkeyutl -encrypt -inkey rsa.key -in block -out block.raw -pkeyopt rsa_padding_mode:none
 encrypt oaep "${oaep[@]}"
 encrypt labelled "${oaep[@]}" -pkeyopt rsa_oaep_md:sha256 -pkeyopt rsa_oaep_label:6162
 
-verified() { # verified FILE…: signatures, named KEY.HASH.FORM
+verified() { # verified FILE…: signatures, named KEY.HASH.FORM. KEY.crt has the public key, if there is such a file
     local file key hash form half options
     for file; do
         IFS=. read -r key hash form <<<"$file"
-        "$strongroom" key export "$key" >public.pem || return
+        if [ -e "$key.crt" ]; then openssl x509 -in "$key.crt" -noout -pubkey; else "$strongroom" key export "$key"; fi >public.pem || return
         options=()
         [ "$form" != pss ] || options=(-sigopt rsa_padding_mode:pss -sigopt rsa_pss_saltlen:digest)
         if [ "$form" = raw ]; then
@@ -77,6 +79,12 @@ provider_works() {
     step "$machine: a deleted key is gone with all its versions" has_keys 'rotated\|rich CA' 0
     step "$machine: a key that was overwritten is gone" has_keys p384 2
     for key in issuing p384; do "$strongroom" key delete $key --with-public --yes >/dev/null; done
+    step "$machine: ECDSA takes its curve from a property" replay named_curve
+    step "$machine: OpenSSL verifies what that key signs" verified curve.sha384.raw
+    "$strongroom" key delete curve --with-public --yes >/dev/null
+    step "$machine: a key's security descriptor is that of the client's key file" replay security_descriptor
+    step "$machine: NCRYPT_PERSIST_ONLY_FLAG passes built-in properties by" replay custom_properties
+    step "$machine: RSA without padding agrees with OpenSSL" replay no_padding
     step "$machine: SQL Server" replay sql_server
     step "$machine: OpenSSL decrypts what it encrypted" \
         is_same "openssl pkeyutl -decrypt -inkey rsa.key -in secret.encrypted ${oaep[*]}" "cat secret"
@@ -86,5 +94,6 @@ provider_works() {
     [ -z "${SPEED:-}" ] || { step "$machine: the provider costs at most 1.3 times the command's session" is_as_fast && cat "$work/output"; }
     end 0 && end 1
     step "$machine: without a host, the device is not ready" replay no_host
+    step "$machine: but a key without a name tells its lengths" replay unnamed_key
     start 0 && start 1
 }

@@ -253,7 +253,6 @@ static void mistakes(void) {
     GIVES(NTE_INVALID_PARAMETER, ksp->EnumKeys(provider, NULL, &name, &state, 0));
     GIVES(NTE_INVALID_PARAMETER, ksp->FreeBuffer(&provider));
     GIVES(NTE_NOT_SUPPORTED, ksp->CreatePersistedKey(provider, &other, L"DSA", L"draft", 0, 0));
-    GIVES(NTE_NOT_SUPPORTED, ksp->CreatePersistedKey(provider, &other, L"RSA", NULL, 0, 0));
     OK(ksp->CreatePersistedKey(provider, &other, L"RSA", L"draft", 0, 0));
     GIVES(NTE_NOT_SUPPORTED, set_number(other, L"Length", 1024));
     GIVES(NTE_NOT_SUPPORTED, set_number(other, L"Export Policy", NCRYPT_ALLOW_EXPORT_FLAG));
@@ -292,6 +291,137 @@ static void passwords(void) {
     TRUE_THAT(CredWriteW(&stored, 0));
     OK(try_to_sign(open_key(L"p256", 0, 0)));
     TRUE_THAT(CredDeleteW(L"Strongroom", CRED_TYPE_GENERIC, 0));
+}
+
+/* How programs learn a provider's key sizes. No host is needed. */
+static void unnamed_key(void) {
+    LPCWSTR names[] = {NULL, L""};
+    for (int one = 0; one < 2; one++) {
+        H key;
+        OK(ksp->CreatePersistedKey(provider, &key, L"RSA", names[one], 0, 0));
+        DWORD *lengths = (DWORD *)property(key, L"Lengths");
+        TRUE_THAT(lengths[0] == 2048 && lengths[1] == 8192);
+        GIVES(NTE_NOT_SUPPORTED, ksp->FinalizeKey(provider, key, 0));
+        OK(ksp->FreeKey(provider, key));
+    }
+}
+
+static S set_curve(H key, LPCWSTR curve) {
+    return ksp->SetKeyProperty(provider, key, L"ECCCurveName", (PBYTE)curve, 2 * wcslen(curve) + 2, 0);
+}
+
+static void named_curve(void) {
+    H key;
+    OK(ksp->IsAlgSupported(provider, L"ECDSA", 0));
+    OK(ksp->CreatePersistedKey(provider, &key, L"ECDSA_P256", L"curve", 0, 0));
+    OK(set_curve(key, L"secP256r1"));
+    GIVES(NTE_NOT_SUPPORTED, set_curve(key, L"nistP384"));
+    OK(ksp->CreatePersistedKey(provider, &key, L"RSA", L"curve", 0, 0));
+    GIVES(NTE_NOT_SUPPORTED, set_curve(key, L"nistP256"));
+    OK(ksp->CreatePersistedKey(provider, &key, L"ECDSA", L"curve", 0, 0));
+    OK(set_number(key, L"Length", 521));
+    TEXT_IS(key, L"ECCCurveName", L"nistP521");
+    OK(ksp->CreatePersistedKey(provider, &key, L"ECDSA", L"curve", 0, 0));
+    GIVES(NTE_NOT_SUPPORTED, set_curve(key, L"brainpoolP256r1"));
+    OK(set_curve(key, L"nistP384"));
+    OK(ksp->FinalizeKey(provider, key, 0));
+    TEXT_IS(key, L"Algorithm Name", L"ECDSA_P384");
+    GIVES(NTE_BAD_KEY_STATE, set_curve(key, L"nistP256"));
+    hash("sha384");
+    sign(key, NULL, 0, "curve.sha384.raw");
+}
+
+static void security_descriptor(void) {
+    BYTE of_file[1024];
+    DWORD needed, size, parts = DACL_SECURITY_INFORMATION;
+    H key = open_key(L"p256", 0, MACHINE);
+    OK(ksp->GetKeyProperty(provider, key, L"Security Descr", NULL, 0, &needed, parts));
+    OK(ksp->GetKeyProperty(provider, key, L"Security Descr", result, needed, &length, parts));
+    TRUE_THAT(IsValidSecurityDescriptor(result));
+    TRUE_THAT(GetFileSecurityW(L"C:\\ProgramData\\Strongroom\\client-0.pem", parts, of_file, sizeof of_file, &size));
+    TRUE_THAT(length == size && memcmp(result, of_file, size) == 0);
+}
+
+static void custom_properties(void) {
+    DWORD bits = 3072;
+    H key = open_key(L"rsa", 0, 0);
+    GIVES(NTE_NOT_FOUND, ksp->GetKeyProperty(provider, key, L"Length", result, 4, &length, PERSIST_ONLY));
+    GIVES(NTE_NOT_FOUND, ksp->GetProviderProperty(provider, L"Name", NULL, 0, &length, PERSIST_ONLY));
+    OK(ksp->CreatePersistedKey(provider, &key, L"RSA", L"draft", 0, 0));
+    GIVES(NTE_NOT_SUPPORTED, ksp->SetKeyProperty(provider, key, L"Length", (PBYTE)&bits, sizeof bits, PERSIST_ONLY));
+    NUMBER_IS(key, L"Length", 2048);
+}
+
+/* OpenSSL encrypted the file `block`. */
+static void no_padding(void) {
+    BYTE plain[256], cipher[256];
+    H key = open_key(L"rsa", 0, 0);
+    TRUE_THAT(fetch("block", plain, 256) == 256 && fetch("block.raw", cipher, 256) == 256);
+    OK(ksp->Decrypt(provider, key, cipher, 256, NULL, result, 256, &length, NCRYPT_NO_PADDING_FLAG));
+    TRUE_THAT(length == 256 && memcmp(result, plain, 256) == 0);
+    OK(ksp->Encrypt(provider, key, plain, 256, NULL, result, 256, &length, NCRYPT_NO_PADDING_FLAG));
+    TRUE_THAT(length == 256 && memcmp(result, cipher, 256) == 0);
+}
+
+/* The certificate of the file linked.der in the account's store. It is added if it is not there. */
+static PCCERT_CONTEXT stored_certificate(HCERTSTORE *store) {
+    BYTE der[2048];
+    DWORD size = fetch("linked.der", der, sizeof der);
+    PCCERT_CONTEXT certificate;
+    TRUE_THAT(*store = CertOpenSystemStoreW(0, L"MY"));
+    TRUE_THAT(CertAddEncodedCertificateToStore(*store, X509_ASN_ENCODING, der, size, CERT_STORE_ADD_USE_EXISTING, &certificate));
+    return certificate;
+}
+
+static void link_by_label(void) {
+    CRYPT_KEY_PROV_INFO link = {.pwszContainerName = L"web", .pwszProvName = L"Strongroom Key Storage Provider"};
+    HCERTSTORE store;
+    PCCERT_CONTEXT certificate = stored_certificate(&store);
+    TRUE_THAT(CertSetCertificateContextProperty(certificate, CERT_KEY_PROV_INFO_PROP_ID, 0, &link));
+    CertFreeCertificateContext(certificate);
+    TRUE_THAT(CertCloseStore(store, 0));
+}
+
+/* As CryptAcquireCertificatePrivateKey opens it. */
+static H open_linked(void) {
+    CRYPT_KEY_PROV_INFO link[32];
+    DWORD size = sizeof link;
+    HCERTSTORE store;
+    TRUE_THAT(CertGetCertificateContextProperty(stored_certificate(&store), CERT_KEY_PROV_INFO_PROP_ID, link, &size));
+    return open_key(link->pwszContainerName, link->dwKeySpec, SILENT);
+}
+
+/* .NET opens a key again by its name. */
+static void linked(void) {
+    hash("sha256");
+    sign(open_key((WCHAR *)property(open_linked(), L"Name"), 0, 0), NULL, 0, "linked.sha256.raw");
+}
+
+/* No password is kept. */
+static void linked_then_pin(void) {
+    H key = open_linked(), again = open_key((WCHAR *)property(key, L"Unique Name"), 0, 0);
+    TEXT_IS(key, L"Algorithm Group", L"ECDSA");
+    hash("sha256");
+    GIVES(NTE_SILENT_CONTEXT, try_to_sign(key));
+    OK(ksp->SetKeyProperty(provider, key, L"SmartCardPin", PIN(L"user:12345678"), 0));
+    sign(key, NULL, 0, "linked.sha256.raw");
+    OK(ksp->SetKeyProperty(provider, again, L"SmartCardPin", PIN(L"user:12345678"), 0));
+    OK(try_to_sign(again));
+    OK(ksp->VerifySignature(provider, key, NULL, digest, digest_length, result, length, 0));
+}
+
+static void delete_linked(void) {
+    OK(ksp->DeleteKey(provider, open_linked(), 0));
+}
+
+static void service(void) {
+    hash("sha256");
+    OK(try_to_sign(open_key(L"machine-key", 0, MACHINE | SILENT)));
+}
+
+static void denied(void) {
+    H key;
+    GIVES(NTE_PERM, ksp->OpenKey(provider, &key, L"machine-key", 0, MACHINE | SILENT));
 }
 
 static DWORD WINAPI sign_until_enough(void *key) {
@@ -340,7 +470,9 @@ int main(int count, char **words) {
 #define SCENE(name) {#name, name}
     struct { const char *name; void (*play)(void); } scenes[] = {
         SCENE(signtool), SCENE(dotnet), SCENE(java), SCENE(ad_cs), SCENE(sql_server), SCENE(mistakes), SCENE(passwords),
-        SCENE(iis), SCENE(no_host), SCENE(no_configuration), SCENE(speed)};
+        SCENE(iis), SCENE(no_host), SCENE(no_configuration), SCENE(speed), SCENE(unnamed_key), SCENE(named_curve),
+        SCENE(security_descriptor), SCENE(custom_properties), SCENE(no_padding), SCENE(link_by_label), SCENE(linked),
+        SCENE(linked_then_pin), SCENE(delete_linked), SCENE(service), SCENE(denied)};
     /* Programs unload the provider between two uses. */
     FreeLibrary(load());
     OK(ksp->OpenProvider(&provider, L"Strongroom Key Storage Provider", 0));
