@@ -263,7 +263,7 @@ fn clone(hosts: &Hosts, far: &Far) -> Agent {
     writeln!(clone.stdin.take().expect("stdin"), "{code}").expect("the code");
     let told: Vec<String> = lines.map(|line| line.expect("line")).collect();
     assert!(clone.wait().expect("strongroom").success(), "{told:?}");
-    assert!(!far.folder.path().join("far-0/token.clone").exists());
+    assert!(!far.folder.path().join("far-0/token.clone-draft").exists());
     // The clone has everything, and both clusters have members of their own.
     far.signs(0, "of-a");
     far.signs(0, "of-c");

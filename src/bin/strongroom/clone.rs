@@ -115,7 +115,7 @@ impl Clone {
         is_free(etcd, joined.token())?;
         // The records are read into a draft, which belongs to the other cluster. The slot's own file is made when
         // all are there.
-        let draft = Draft(slot.path.with_extension("clone"));
+        let draft = Draft(slot.path.with_extension("clone-draft"));
         draft.remove();
         let config = SlotConfig { path: draft.0.clone(), cluster: None, ..slot.clone() };
         joined.make(&config)?;
