@@ -205,6 +205,7 @@ impl Slot {
     ) {
         let Exchange { replay, generation, code, has_trailer, status, body, objects, .. } = exchange;
         let mut state = locked(&self.state);
+        state.postpone_login_check();
         if !changed.is_empty() {
             state.changes.add(call.application, changed);
         }

@@ -11,9 +11,11 @@ use crate::error::{Error, Result};
 use crate::incoming::Incoming;
 use crate::lock::locked;
 use crate::outage::{Breaker, MAX_WAIT};
+use crate::polling::is_ready;
 use crate::protocol::{self, Application, CHANGED, MOST_MARKS, VERSION};
 use crate::resolver::{self, Need};
 use crate::stream::Stream;
+use rustix::event::PollFlags;
 use rustix::io::Errno;
 use rustix::net::{RecvFlags, SendFlags, recv, send};
 use std::io::{self, Read, Write};
@@ -125,6 +127,8 @@ struct Line {
     incoming: Incoming,
     /// The login that is kept as long as this connection is open, by its place in `State::logins`.
     keeps: Option<u64>,
+    /// The response to a [`Service::query`] is outstanding, and nobody wants it any more.
+    has_abandoned_response: bool,
 }
 
 impl Line {
@@ -138,12 +142,38 @@ impl Line {
         matches!(came, Ok((1.., _)) | Err(Errno::AGAIN | Errno::INTR))
     }
 
+    /// Sends one request, and abandons its response unless that begins to arrive within `timeout`.
+    fn query(
+        &mut self,
+        message: &[u8],
+        timeout: Duration,
+        take: impl FnMut(Result<&[u8]>) -> Result<()>,
+    ) -> io::Result<()> {
+        let arrives =
+            |line: &Line, wait| is_ready(line.stream.socket(), PollFlags::IN, Some(Instant::now() + wait));
+        if self.has_abandoned_response {
+            if !arrives(self, Duration::ZERO)? {
+                return Ok(());
+            }
+            self.answers(0, |_| Ok(()))?;
+        }
+        self.stream.write_all(message)?;
+        self.has_abandoned_response = !arrives(self, timeout)?;
+        if self.has_abandoned_response { Ok(()) } else { self.answers(1, take).map(drop) }
+    }
+
     /// Gives so many answers to `take`. Returns the marks that came with them.
     fn answers(
         &mut self,
         count: usize,
         mut take: impl FnMut(Result<&[u8]>) -> Result<()>,
     ) -> io::Result<Vec<u8>> {
+        if std::mem::take(&mut self.has_abandoned_response) {
+            self.incoming
+                .message(&mut self.stream, LONGEST)?
+                .ok_or(io::ErrorKind::UnexpectedEof)
+                .map(drop)?;
+        }
         let (mut changed, mut left) = (Vec::new(), count);
         while left > 0 {
             let answer =
@@ -385,6 +415,29 @@ impl Service {
         Ok(Answered { application: number, changed })
     }
 
+    /// Sends a read-only request of this application, if a connection is idle. A slow service costs at most `timeout`, and the
+    /// application survives it: `take` is then not called.
+    pub fn query(
+        &self,
+        number: u64,
+        message: &[u8],
+        timeout: Duration,
+        take: impl FnMut(Result<&[u8]>) -> Result<()>,
+    ) {
+        let mut state = locked(&self.state);
+        if !state.is_current(number) {
+            return;
+        }
+        let reserved = state.waiting;
+        let Some(mut line) = state.take_idle(Manner::default(), reserved) else { return };
+        let lease = self.lease(&mut state);
+        drop(state);
+        match line.query(message, timeout, take) {
+            Ok(()) => lease.give_back(line, false),
+            Err(_) => self.lose(number),
+        }
+    }
+
     /// Forgets an application, whose sessions are gone.
     pub fn lose(&self, number: u64) {
         let mut state = locked(&self.state);
@@ -507,9 +560,9 @@ impl Service {
         state.failures += 1;
         drop(state);
         self.report_failure(begun);
-        Err(Missed::Absent(
-            Error::TokenNotPresent.because(format!("no service answers at {address}: {error}")),
-        ))
+        let why =
+            self.dialer.key_problem().unwrap_or_else(|| format!("no service answers at {address}: {error}"));
+        Err(Missed::Absent(Error::TokenNotPresent.because(why)))
     }
 
     /// A new connection: to this application, or to a new one if the service does not know it.
@@ -524,7 +577,7 @@ impl Service {
 
     fn greet(&self, application: Application, stream: Stream) -> io::Result<(Application, Line)> {
         let (entry, incoming) = (Entry::of(stream.socket())?, Incoming::new(self.room_for));
-        let mut line = Line { entry, stream, incoming, keeps: None };
+        let mut line = Line { entry, stream, incoming, keeps: None, has_abandoned_response: false };
         line.stream.write_all(&[&[VERSION][..], &application].concat())?;
         let (mut version, mut answer) = ([0], [0; 24]);
         line.stream.read_exact(&mut version)?;

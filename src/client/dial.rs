@@ -81,6 +81,13 @@ impl Dialer {
         Identity::latest(self.slot.identity.as_deref().ok_or(ErrorKind::InvalidInput)?)
     }
 
+    /// Why this program can reach no host at all: it cannot read its key. `None` if it can, or needs none.
+    #[cfg(unix)]
+    pub fn key_problem(&self) -> Option<String> {
+        let error = self.slot.identity.as_ref().and_then(|_| self.identity().err())?;
+        Some(format!("this program cannot read the client's key for slot {}: {error}", self.slot.id))
+    }
+
     /// A connection over which no call was sent. Its time is limited until the caller has greeted the service, and calls
     /// [`greeted`]. The kind of the error is `Other` if a socket's account is not the configured one.
     pub fn dial(&self, address: &Address, target: Target, times: Times) -> io::Result<Stream> {

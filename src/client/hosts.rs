@@ -188,6 +188,18 @@ impl Hosts {
         }
     }
 
+    /// A host that passes a health probe now. A failed probe does not begin an outage.
+    pub fn responsive(&self) -> Option<usize> {
+        let hosts = self.reachable().unwrap_or_else(|| match &self.dialer.slot.service[..] {
+            [Address::Unix(path)] => {
+                let accepts = crate::socket::open(path, PROBE_TIMEOUT).is_ok();
+                HostSet::from(accepts && !alive::socket_hangs(path, PROBE_TIMEOUT))
+            }
+            _ => self.probe(HostSet::MAX, Need::Optional, PROBE_TIMEOUT),
+        });
+        self.in_order().find(|host| hosts & 1 << host != 0)
+    }
+
     /// Whether the application with this number is still there, as far as is known.
     pub fn has(&self, application: u64) -> bool {
         self.all[host_of(application)].service.present() == Some(application)
@@ -292,7 +304,10 @@ impl Hosts {
     ) -> std::result::Result<Answered, Missed> {
         let (host, application) = match to {
             To::Host(host) if !self.is_admitted(host) => {
-                let why = format!("no service answers at {}", self.dialer.slot.place());
+                let why = self
+                    .dialer
+                    .key_problem()
+                    .unwrap_or_else(|| format!("no service answers at {}", self.dialer.slot.place()));
                 return Err(Missed::Absent(Error::TokenNotPresent.because(why)));
             }
             To::Host(host) => (host, None),

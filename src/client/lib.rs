@@ -96,7 +96,7 @@ mod tries;
 pub use address::{Address, MOST_HOSTS, RemoteSlot};
 use error::Result;
 #[cfg(unix)]
-pub use {objects::is_session_object, operations::InitArguments};
+pub use {login::IDLE_CHECK_INTERVAL, objects::is_session_object, operations::InitArguments};
 
 /// Asks the program's heap whether there is memory for so many bytes. `HostMemory` if not.
 ///

@@ -6,11 +6,13 @@ use crate::function::Function;
 use crate::hosts::To;
 use crate::lock::locked;
 use crate::objects::Reported;
-use crate::protocol::{CATCHING_UP, Request};
-use crate::recovery::{Attempt, SCRATCH, request, request_with};
+use crate::protocol::{CATCHING_UP, Request, Writer};
+use crate::recovery::{Application, Attempt, SCRATCH, request, request_with};
 use crate::response::Response;
+use crate::routing::Route;
 use crate::slot::{Call, Deliver, Slot, State};
 use cryptoki_sys::*;
+use std::time::{Duration, Instant};
 
 /// Who is logged in, for all sessions.
 #[derive(Clone)]
@@ -23,9 +25,47 @@ pub(crate) struct Login {
     number: u64,
     /// The number that it had before any new PIN.
     first_number: u64,
+    check: CheckSchedule,
+}
+
+/// C_GetSessionInfo asks about the login if no call was answered for this long.
+pub const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// A busy program asks less often: its calls with private keys report the end of the login themselves.
+const BUSY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const CHECK_TIMEOUT: Duration = Duration::from_millis(500);
+/// After a check without a response, the next one waits for this multiple of the time lost.
+const CHECK_BACKOFF: u32 = 16;
+
+/// When C_GetSessionInfo next asks a host whether the login has ended.
+#[derive(Clone, Copy)]
+struct CheckSchedule {
+    last_check: Instant,
+    last_response: Instant,
+    not_before: Instant,
+}
+
+impl CheckSchedule {
+    fn from_now() -> CheckSchedule {
+        let now = Instant::now();
+        CheckSchedule { last_check: now, last_response: now, not_before: now }
+    }
+
+    fn is_due(&self) -> bool {
+        let now = Instant::now();
+        let due = (self.last_response + IDLE_CHECK_INTERVAL).min(self.last_check + BUSY_CHECK_INTERVAL);
+        now >= due.max(self.not_before)
+    }
 }
 
 impl State {
+    /// Notes that a host has answered one of the program's calls.
+    pub(crate) fn postpone_login_check(&mut self) {
+        if let Some(login) = &mut self.login {
+            let now = Instant::now();
+            (login.check.last_response, login.check.not_before) = (now, now);
+        }
+    }
+
     pub(crate) fn user_type(&self) -> Option<CK_USER_TYPE> {
         self.login.as_ref().map(|login| login.user_type)
     }
@@ -140,7 +180,8 @@ impl Slot {
             return Err(Error::SessionHandleInvalid);
         }
         state.objects.login_changed_at(call.application, false);
-        state.login = Some(Login { user_type, secret, number, first_number: first_number.unwrap_or(number) });
+        let (first_number, check) = (first_number.unwrap_or(number), CheckSchedule::from_now());
+        state.login = Some(Login { user_type, secret, number, first_number, check });
         state.has_lost_login = false;
         let sealed_again =
             kept.iter().flat_map(|response| &response.trailer).flat_map(|trailer| &trailer.objects);
@@ -230,24 +271,81 @@ impl Slot {
         let Some(before) = locked(&self.state).login.as_ref().map(|login| login.number) else {
             return Ok(());
         };
-        let info = request(Function::C_GetSessionInfo, vec![0, SCRATCH], size_of::<CK_SESSION_INFO>());
-        let mut call = Call::new(Function::C_GetSessionInfo, info, session);
+        let mut call = Call::new(Function::C_GetSessionInfo, session_info_request(0), session);
         call.host = host;
         let mut is_public = false;
         self.call(&mut call, &mut |response| {
-            let info = response.output_at(SCRATCH).unwrap_or_default();
-            let state =
-                info.get(std::mem::offset_of!(CK_SESSION_INFO, state)..).and_then(<[u8]>::first_chunk);
-            let state = state.map(|state| u64::from_le_bytes(*state));
-            is_public = matches!(state, Some(CKS_RO_PUBLIC_SESSION | CKS_RW_PUBLIC_SESSION));
+            is_public = shows_no_login(response);
             Ok(())
         })?;
-        // Another thread may have logged in meanwhile.
-        if is_public && locked(&self.state).login.as_ref().is_some_and(|login| login.number == before) {
-            self.log_out_everywhere(true);
+        if is_public {
+            self.lose_login(before);
         }
         Ok(())
     }
+
+    /// As [`Slot::verify_login`], for C_GetSessionInfo: programs call that often, and rely on it during an outage. So this asks
+    /// only when a check is due, never retries, and keeps the login if no host answers promptly.
+    pub(crate) fn refresh_login(&self, session: u64) {
+        let (number, applications) = {
+            let state = &mut *locked(&self.state);
+            let Some(login) = state.login.as_mut().filter(|login| login.check.is_due()) else { return };
+            login.check = CheckSchedule::from_now();
+            (login.number, state.applications)
+        };
+        let (begun, mut is_public) = (Instant::now(), None);
+        let mut read = |response: &Response<'_>| {
+            is_public = Some(shows_no_login(response));
+            Ok(())
+        };
+        let is_usable =
+            |application: &Application| application.login == Some(number) && self.hosts.has(application.id);
+        let connected = applications.into_iter().flatten().find(is_usable);
+        if let Some(application) = connected
+            && let Some(service) = self.hosts.services().nth(host_of(application.id))
+        {
+            let mut message = Writer::default();
+            session_info_request(application.anchor).write(&mut message);
+            service.query(application.id, message.written(), CHECK_TIMEOUT, |answer| {
+                read(&Response::parse(answer?)?)
+            });
+        }
+        // After a restart or a fork, restoring the login shows whether it is valid.
+        if !connected.as_ref().is_some_and(is_usable)
+            && let Some(host) = self.hosts.responsive()
+        {
+            let mut call = Call::new(Function::C_GetSessionInfo, session_info_request(0), Some(session));
+            let _ = self.attempt(&mut call, Route { host, needs_objects: false }, &mut read);
+        }
+        if is_public == Some(true) {
+            self.lose_login(number);
+        } else if let Some(login) = &mut locked(&self.state).login {
+            login.check = CheckSchedule::from_now();
+            if is_public.is_none() {
+                login.check.not_before += (begun.elapsed() * CHECK_BACKOFF).max(BUSY_CHECK_INTERVAL);
+            }
+        }
+    }
+
+    /// Ends the login with this number, which a host no longer has. Another thread may have logged in meanwhile.
+    fn lose_login(&self, number: u64) {
+        if locked(&self.state).login.as_ref().is_some_and(|login| login.number == number) {
+            self.log_out_everywhere(true);
+        }
+    }
+}
+
+fn session_info_request(remote_session: u64) -> Request<'static> {
+    request(Function::C_GetSessionInfo, vec![remote_session, SCRATCH], size_of::<CK_SESSION_INFO>())
+}
+
+fn shows_no_login(session_info: &Response<'_>) -> bool {
+    let info = session_info.output_at(SCRATCH).unwrap_or_default();
+    let state = info.get(std::mem::offset_of!(CK_SESSION_INFO, state)..).and_then(<[u8]>::first_chunk);
+    matches!(
+        state.map(|state| u64::from_le_bytes(*state)),
+        Some(CKS_RO_PUBLIC_SESSION | CKS_RW_PUBLIC_SESSION)
+    )
 }
 
 const LOGIN_LOST: &str = "the login has ended: by an officer or its time limit, or because the user got new keys, or was locked \

@@ -232,9 +232,9 @@ impl Slot {
 
     /// C_GetSessionInfo.
     pub fn session_info(&self, number: u64) -> Result<SessionInfo> {
-        let mut state = locked(&self.state);
-        let flags = state.session(number)?.flags;
-        let state = match (state.user_type(), flags & CKF_RW_SESSION != 0) {
+        let flags = locked(&self.state).session(number)?.flags;
+        self.refresh_login(number);
+        let state = match (locked(&self.state).user_type(), flags & CKF_RW_SESSION != 0) {
             (None, false) => CKS_RO_PUBLIC_SESSION,
             (None, true) => CKS_RW_PUBLIC_SESSION,
             (Some(CKU_SO), _) => CKS_RW_SO_FUNCTIONS,

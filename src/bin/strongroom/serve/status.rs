@@ -55,6 +55,8 @@ impl Logout {
             ))
             .next("`strongroom doctor` says why the token cannot be written."),
         })?;
+        // Once this command has ended, C_GetSessionInfo in an idle program no longer answers from its cache.
+        std::thread::sleep(strongroom_client::IDLE_CHECK_INTERVAL);
         let name = &self.name;
         let next = "Restart or reload those that do not log in again by themselves, such as web servers.";
         let sentence = match count {
