@@ -1,6 +1,9 @@
 //! Programs on other machines: how these become clients and cease to be, and whom both ends believe. Where a test has several
 //! hosts, they are services on one token's file; `cluster_hosts` has those of a cluster.
 
+#[path = "hosts/enrolment.rs"]
+mod enrolment;
+
 use cryptoki_sys::*;
 use pkcs11_tests::clock::under_clock;
 use pkcs11_tests::forked::Child;
@@ -498,4 +501,55 @@ fn a_login_that_is_ended_at_one_host_ends_at_all() {
     site.hosts[1 - used].serve(&["logout", "user"]);
     site.hosts.iter_mut().for_each(|host| host.restart(&[]));
     assert_eq!(sign(&module, session, key), CKR_USER_NOT_LOGGED_IN, "its ticket is of no use");
+}
+
+fn session_state(module: &Module, session: CK_SESSION_HANDLE) -> CK_STATE {
+    let mut info = CK_SESSION_INFO::default();
+    assert_eq!(call!(module, C_GetSessionInfo, session, &mut info), CKR_OK);
+    info.state
+}
+
+#[test]
+fn a_session_test_shows_that_the_login_has_ended() {
+    let mut site = Site::new(1);
+    for client in [site.enroll("web1", &[]), site.hosts[0].service().client.clone()] {
+        let (module, session, key) = signer(&client);
+        assert_eq!(session_state(&module, session), CKS_RW_USER_FUNCTIONS);
+        site.hosts[0].serve(&["logout", "user"]);
+        assert_eq!(session_state(&module, session), CKS_RW_PUBLIC_SESSION);
+
+        // A host that hangs or is down ends no login, and a late response is not taken for the next call's.
+        assert_eq!(module.login(session, CKU_USER, PIN), Ok(()));
+        site.hosts[0].service().hang();
+        soon("a check is abandoned", || {
+            let begun = std::time::Instant::now();
+            assert_eq!(session_state(&module, session), CKS_RW_USER_FUNCTIONS);
+            begun.elapsed().as_millis() >= 500
+        });
+        site.hosts[0].service().signal(libc::SIGCONT);
+        assert_eq!(sign(&module, session, key), CKR_OK);
+        site.hosts[0].kill();
+        assert_eq!(session_state(&module, session), CKS_RW_USER_FUNCTIONS);
+        site.hosts[0].restart(&[]);
+        site.hosts[0].serve(&["logout", "user"]);
+        soon("it shows after a restart", || session_state(&module, session) == CKS_RW_PUBLIC_SESSION);
+        assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
+    }
+}
+
+#[test]
+fn an_unreadable_key_is_not_reported_as_a_missing_service() {
+    let site = Site::new(1);
+    let client = site.enroll("web1", &[]);
+    let (log, text) = (client.with_file_name("log"), std::fs::read_to_string(&client).expect("text"));
+    std::fs::write(&client, format!("log = {log:?}\n{text}")).expect("its configuration");
+    // Root could read a file of any mode.
+    std::fs::remove_file(identity(&client))
+        .and_then(|()| std::fs::create_dir(identity(&client)))
+        .expect("a folder");
+    let module = program(&client);
+    (0..3).for_each(|_| assert_eq!(module.session(RW), Err(CKR_TOKEN_NOT_PRESENT)));
+    let log = std::fs::read_to_string(log).expect("the log");
+    has(&log, &format!("cannot read the client's key for slot 0: {}", identity(&client).display()));
+    assert!(!log.contains("no service answers"), "{log}");
 }

@@ -57,9 +57,7 @@ impl Invitation {
     /// `Refused(PinExpired)` if it is too old.
     pub fn accept(&self) -> Result<Identity, Unreached> {
         let (key, public) = identity::new_key()?;
-        let service = self.hosts.clone();
-        let slot = RemoteSlot { id: 0, service, account: None, identity: None, theirs: self.slot };
-        let dialer = Dialer::to_enroll(slot, self.host);
+        let dialer = self.dialer();
         let mut failure = Unreached::TurnedAway;
         for (place, address) in self.hosts.iter().enumerate() {
             match Connection::greet(&dialer, address, |_| Ok(())) {
@@ -75,24 +73,27 @@ impl Invitation {
         }
         Err(failure)
     }
-}
 
-/// The keys of a token's hosts, as an operator carries them to a client. Written as `keys:KEY,KEY`. It is no secret.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct HostKeys(pub Vec<PublicKey>);
-
-impl fmt::Display for HostKeys {
-    fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let keys: Vec<String> = self.0.iter().map(|key| BASE64_URL_SAFE_NO_PAD.encode(key)).collect();
-        write!(to, "keys:{}", keys.join(","))
+    /// Checks that a Strongroom host answers at this address. It does not send the code.
+    pub fn probe(&self, address: &Address) -> std::io::Result<()> {
+        match Connection::greet(&self.dialer(), address, |_| Ok(())) {
+            // The cluster's other hosts have other keys.
+            Err(Unreached::NoService(error))
+                if !matches!(Distrust::of(&error), Some(Distrust::UnknownHost)) =>
+            {
+                Err(error)
+            }
+            Ok(_) | Err(Unreached::NoService(_)) => Ok(()),
+            Err(_) => Err(std::io::Error::other("it closed the connection")),
+        }
     }
-}
 
-impl HostKeys {
-    /// `None` for a line that is none, or was cut within a key.
-    pub fn parse(line: &str) -> Option<HostKeys> {
-        let key = |text| BASE64_URL_SAFE_NO_PAD.decode(text).ok()?.try_into().ok();
-        line.strip_prefix("keys:")?.split(',').map(key).collect::<Option<_>>().map(HostKeys)
+    fn dialer(&self) -> Dialer {
+        let service = self.hosts.clone();
+        Dialer::to_enroll(
+            RemoteSlot { id: 0, service, account: None, identity: None, theirs: self.slot },
+            self.host,
+        )
     }
 }
 

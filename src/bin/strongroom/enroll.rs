@@ -1,21 +1,26 @@
 //! `strongroom enroll`: makes this machine a client of a token on other hosts.
 
+pub mod checksum;
+mod files;
+mod pasted;
+
 use crate::context::{Context, Options, unreached};
-use crate::draft::Draft;
-use crate::output::{Answer, Failure, Outcome};
-use crate::system::{ADMINISTRATOR, usual_configuration};
+use crate::output::{Answer, Failure, Outcome, notice, quoted, tell};
+use crate::system::usual_configuration;
 use crate::{Run, hosts};
+use checksum::Verdict;
+use files::{Plan, unwritten, write_key};
+use pasted::Line;
 use serde_json::json;
-use std::fs::OpenOptions;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use strongroom::config::{Config, RemoteSlot};
 use strongroom::error::Error;
 use strongroom::service::command::Unreached;
 use strongroom::store::folder_of;
-use strongroom_client::enrolment::{HostKeys, Invitation};
 use strongroom_client::identity::Identity;
-use strongroom_client::tls::PublicKey;
+use strongroom_client::tls::{Distrust, PublicKey};
+use strongroom_client::{Address, MOST_HOSTS};
 
 /// Make this machine a client of a token on other hosts.
 ///
@@ -25,14 +30,19 @@ use strongroom_client::tls::PublicKey;
 #[group(skip)]
 #[command(group = clap::ArgGroup::new("what").required(true).args(["line", "update", "trust"]))]
 pub struct Enroll {
-    /// The line that `strongroom serve enroll` printed on one of the hosts, or - to read it from standard input.
-    line: Option<String>,
+    /// The line that `strongroom serve enroll` printed on one of the hosts, or - to read it from standard input. It may be
+    /// wrapped, quoted, or surrounded by other text.
+    line: Vec<String>,
+    /// Reach the hosts at these addresses instead of those in the line, such as behind NAT.
+    #[arg(long, value_name = "HOST:PORT,…", value_delimiter = ',', value_parser = address, conflicts_with_all = ["update", "trust"])]
+    hosts: Vec<Address>,
     /// Learn the keys of the cluster's present hosts instead: after one was added or removed.
     #[arg(long)]
     update: bool,
-    /// Trust exactly the hosts in this line of `strongroom serve host-key` instead: after a host's key was renewed.
-    #[arg(long, value_name = "LINE")]
-    trust: Option<String>,
+    /// Trust exactly the hosts in this line of `strongroom serve host-key` instead: after a host's key was renewed. - reads it
+    /// from standard input.
+    #[arg(long, value_name = "LINE", num_args = 1..)]
+    trust: Vec<String>,
     /// With --trust: even if no host answers with these keys now.
     #[arg(long, conflicts_with_all = ["line", "update"])]
     force: bool,
@@ -64,139 +74,131 @@ fn machine_configuration() -> Result<PathBuf, Failure> {
 
 #[cfg(windows)]
 fn machine_configuration() -> Result<PathBuf, Failure> {
-    strongroom_client::place::of_machine()
-        .ok_or_else(|| Failure::new("%ProgramData% is not set.").next("name the file with --config."))
+    crate::windows::prepare_machine_configuration()
 }
+
+pub fn address(text: &str) -> Result<Address, &'static str> {
+    Address::tls(text.strip_prefix("tls:").unwrap_or(text))
+        .ok_or("a host and its port are needed, such as hsm-a:9466")
+}
+
+/// Checks that a slot can have these hosts.
+pub fn check_host_list(hosts: &[Address]) -> Result<(), Failure> {
+    if hosts.len() > MOST_HOSTS || (1..hosts.len()).any(|index| hosts[..index].contains(&hosts[index])) {
+        return Err(Failure::usage(format!("A client has at most {MOST_HOSTS} hosts, and each once."))
+            .next("name them with --hosts."));
+    }
+    Ok(())
+}
+
+const NAME_THE_HOSTS: &str =
+    "copy all of the line again, or name the addresses with --hosts. The line is still valid.";
 
 impl Enroll {
     fn run_in(&self, context: &mut Context) -> Outcome {
-        if let Some(line) = &self.trust {
-            return trust(context, line, self.force);
+        if !self.trust.is_empty() {
+            return trust(context, pasted::host_keys(&pasted::text(&self.trust)?)?, self.force);
         }
-        let line = match self.line.as_deref() {
-            None => return update(context),
-            Some("-") => std::io::read_to_string(std::io::stdin()).unwrap_or_default(),
-            Some(line) => line.to_owned(),
+        if self.update {
+            return update(context);
+        }
+        let mut line = pasted::invitation(&pasted::text(&self.line)?)?;
+        let unconfirmed = match self.hosts.is_empty() {
+            true => unconfirmed_hosts(&line)?,
+            false => {
+                line.invitation.hosts.clone_from(&self.hosts);
+                0
+            }
         };
-        // People paste the whole command, too.
-        let line = line.split_whitespace().last().unwrap_or_default().trim_matches('\'');
-        let invitation = Invitation::parse(line).ok_or_else(|| {
-            Failure::usage("This is no line of `strongroom serve enroll`, or it was cut.")
-                .next("copy all of it.")
-        })?;
-        enroll(&Plan::new(context, &invitation)?, &invitation)
-    }
-}
-
-/// What an enrolment writes.
-struct Plan {
-    file: PathBuf,
-    slot: RemoteSlot,
-    identity: PathBuf,
-    /// What is added to the configuration. Empty if it has the slot already.
-    addition: String,
-}
-
-impl Plan {
-    fn new(context: &mut Context, invitation: &Invitation) -> Result<Plan, Failure> {
+        check_host_list(&line.invitation.hosts)?;
         let file = context.options.config.clone().unwrap_or_else(usual_configuration);
-        let config = if file.exists() { Config::read(&file) } else { Config::usual() };
-        let config = config.map_err(|_| {
-            Failure::new("The configuration cannot be used.")
-                .next("correct it, or name another with --config.")
-        })?;
-        let wanted = context.options.slot;
-        let is_same = |slot: &&RemoteSlot| {
-            let has_host = invitation.hosts.iter().any(|host| slot.service.contains(host));
-            has_host && slot.theirs == invitation.slot && wanted.is_none_or(|id| id == slot.id)
-        };
-        if let Some(slot @ RemoteSlot { identity: Some(identity), .. }) = config.remote.iter().find(is_same) {
-            return Ok(Plan {
-                file,
-                slot: slot.clone(),
-                identity: identity.clone(),
-                addition: String::new(),
-            });
+        let plan = Plan::prepare(&file, context.options.slot, &line.invitation)?;
+        for host in &line.invitation.hosts[..unconfirmed] {
+            line.invitation.probe(host).map_err(|error| {
+                Failure::new(format!(
+                    "No host answers at {host}, so this address may have a typo, or it was cut: {error}."
+                ))
+                .next(NAME_THE_HOSTS)
+            })?;
         }
-        // A configuration without slots means one, which would be gone beside another.
-        let keeps_usual =
-            cfg!(unix) && config.has_usual_slot && config.slots.iter().any(|slot| slot.path.exists());
-        let local = config.slots.iter().filter(|_| keeps_usual || !config.has_usual_slot).map(|slot| slot.id);
-        let used: Vec<u64> = local.chain(config.remote.iter().map(|slot| slot.id)).collect();
-        let id = wanted.or_else(|| (0..).find(|id| !used.contains(id))).unwrap_or_default();
-        if used.contains(&id) || id > i32::MAX as u64 {
-            return Err(Failure::new(format!("{} cannot have another slot {id}.", file.display()))
-                .next("leave --slot out, or name another one."));
+        let (slot, identity) = (plan.slot.clone(), accept(&line, &plan.slot)?);
+        let written = plan.write(&identity)?;
+        for host in line.invitation.hosts.iter().filter(|host| !slot.service.contains(host)) {
+            notice(format!(
+                "Warning: slot {} does not use {host}. Add it to `service` in {}.",
+                slot.id,
+                file.display()
+            ));
         }
-        let name = format!("client-{id}.pem");
-        let identity = folder_of(&file).join(&name);
-        let service = invitation.hosts.clone();
-        let listed: Vec<String> = service.iter().map(|host| format!("{:?}", host.with_scheme())).collect();
-        let mut addition = if keeps_usual { "\n[[slot]]\nid = 0\n" } else { "" }.to_owned();
-        addition += &format!(
-            "\n[[slot]]\nid = {id}\nservice = [{}]\nservice_identity = {name:?}\n",
-            listed.join(", ")
+        Ok(self.answer(context, &file, &slot, &written))
+    }
+
+    fn answer(&self, context: &Context, file: &Path, slot: &RemoteSlot, written: &files::Written) -> Answer {
+        let (id, config, key) = (slot.id, file.display().to_string(), written.key.display().to_string());
+        // An answer repeats the options that were typed by itself.
+        let mut options = String::new();
+        if self.machine && Config::place().as_deref() != Some(file) {
+            options += &format!(" --config {}", quoted(file));
+        }
+        if id != 0 && context.options.slot.is_none() {
+            options += &format!(" --slot {id}");
+        }
+        let sentence = format!(
+            "This machine is a client of the token at {}: slot {id} in {config}.\nIts key is in {key}. Programs must be able \
+             to read that file when they start.\nNext: `strongroom serve status{options}` shows the hosts.",
+            slot.place()
         );
-        if invitation.slot != 0 {
-            addition += &format!("service_slot = {}\n", invitation.slot);
-        }
-        let slot = RemoteSlot {
-            id,
-            service,
-            account: None,
-            identity: Some(identity.clone()),
-            theirs: invitation.slot,
+        let hosts: Vec<String> = slot.service.iter().map(ToString::to_string).collect();
+        let answer = Answer::done(
+            sentence,
+            json!({ "slot": id, "configuration": config, "identity": key, "hosts": hosts }),
+        );
+        let Some(previous) = written.previous_key.as_ref().map(|path| path.display().to_string()) else {
+            return answer;
         };
-        Ok(Plan { file, slot, identity, addition })
+        notice(format!(
+            "Warning: slot {id} was enrolled already, and its programs are now the new client. The previous key is in \
+             {previous}: delete it if you do not need it. To have both clients, use another --slot or --config."
+        ));
+        answer.with("previous_identity", previous.into())
     }
 }
 
-fn unwritten(path: &Path) -> impl Fn(std::io::Error) -> Failure {
-    move |error| {
-        Failure::new(format!("{} cannot be written: {error}.", path.display()))
-            .next(format!("run this as {ADMINISTRATOR}, or name a configuration of your own with --config."))
+/// How many of the line's first hosts must answer before it is used, because no checksum confirms their addresses.
+///
+/// Scripts may replace addresses, which no checksum can tell from a typo. A mistyped address does not answer.
+fn unconfirmed_hosts(line: &Line) -> Result<usize, Failure> {
+    let count = line.invitation.hosts.len();
+    match line.verdict {
+        Verdict::OtherAddresses(printed) if count < printed => Err(Failure::usage(format!(
+            "This line has only {count} of the {printed} hosts that it was printed with: it was cut."
+        ))
+        .next(NAME_THE_HOSTS)),
+        Verdict::OtherAddresses(_) => {
+            tell(
+                "strongroom: Warning: the addresses do not match the line's checksum. They were replaced, or have a typo, so \
+                 each must answer.\n",
+            );
+            Ok(count)
+        }
+        _ => Ok(line.has_uncertain_start.into()),
     }
 }
 
-fn enroll(Plan { file, slot, identity, addition }: &Plan, invitation: &Invitation) -> Outcome {
-    // The line works once, so first find out whether the files can be written.
-    std::fs::create_dir_all(folder_of(file)).map_err(unwritten(file))?;
-    tempfile::tempfile_in(folder_of(identity)).map_err(unwritten(identity))?;
-    if file.exists() && !addition.is_empty() {
-        OpenOptions::new().append(true).open(file).map_err(unwritten(file))?;
-    }
+/// Uses up the invitation.
+fn accept(line: &Line, slot: &RemoteSlot) -> Result<Identity, Failure> {
     let another = "get a new one: `strongroom serve enroll` on one of the hosts.";
-    let accepted = invitation.accept().map_err(|why| match why {
+    let or_typo = if line.verdict == Verdict::Unchecked { " It may also have a typo." } else { "" };
+    let slot = RemoteSlot { service: line.invitation.hosts.clone(), ..slot.clone() };
+    line.invitation.accept().map_err(|why| match why {
         Unreached::Refused(Error::PinIncorrect) => {
-            Failure::new("This line was used already, or another one took its place.").next(another)
+            Failure::new(format!("This line was used already, or another one took its place.{or_typo}")).next(another)
         }
         Unreached::Refused(Error::PinExpired) => Failure::new("This line is too old.").next(another),
-        why => unreached(slot, &why),
-    })?;
-    write(identity, &accepted)?;
-    if !addition.is_empty() {
-        let config = OpenOptions::new().append(true).create(true).open(file);
-        let added = config
-            .and_then(|mut config| config.write_all(addition.as_bytes()).and_then(|()| config.sync_all()));
-        added.map_err(unwritten(file))?;
-    }
-    let (id, config, key) = (slot.id, file.display().to_string(), identity.display().to_string());
-    let at_slot = if id == 0 { String::new() } else { format!(" --slot {id}") };
-    let sentence = format!(
-        "This machine is a client of the token at {}: slot {id} in {config}.\nIts key is in {key}. Programs must be able \
-         to read that file when they start.\nNext: `strongroom serve status{at_slot}` shows the hosts.",
-        slot.place()
-    );
-    let hosts: Vec<String> = slot.service.iter().map(ToString::to_string).collect();
-    Ok(Answer::done(
-        sentence,
-        json!({ "slot": id, "configuration": config, "identity": key, "hosts": hosts }),
-    ))
-}
-
-fn write(path: &Path, identity: &Identity) -> Result<(), Failure> {
-    let mut draft = Draft::new(path).map_err(unwritten(path))?;
-    draft.write_all(identity.text().as_bytes()).and_then(|()| draft.keep()).map_err(unwritten(path))
+        Unreached::NoService(ref error) if matches!(Distrust::of(error), Some(Distrust::UnknownHost)) => unreached(&slot, &why)
+            .next(format!("include the address of the host that printed the line. If its key was renewed, {another}{or_typo}")),
+        why => unreached(&slot, &why),
+    })
 }
 
 /// Believes from now on the hosts that all of the slot's hosts name which answer. So a removed host cannot name itself, as long
@@ -234,11 +236,7 @@ fn update(context: &mut Context) -> Outcome {
 
 /// Trusts the keys that an operator carried here. They cannot be learnt from a host: whoever has the old key could name
 /// others.
-fn trust(context: &mut Context, line: &str, force: bool) -> Outcome {
-    let HostKeys(hosts) = HostKeys::parse(line.trim()).ok_or_else(|| {
-        Failure::usage("This is no line of `strongroom serve host-key`, or it was cut.")
-            .next("copy all of it.")
-    })?;
+fn trust(context: &mut Context, hosts: Vec<PublicKey>, force: bool) -> Outcome {
     let (slot, path) = &enrolled_slot(context)?;
     if !force && !is_answered_by(slot, path, &hosts)? {
         return Err(Failure::new(format!(
@@ -284,6 +282,6 @@ fn replace_hosts(path: &Path, hosts: Vec<PublicKey>) -> Result<(usize, usize, us
     let added = hosts.iter().filter(|key| !identity.hosts.contains(key)).count();
     let removed = identity.hosts.iter().filter(|key| !hosts.contains(key)).count();
     identity.hosts = hosts;
-    write(path, &identity)?;
+    write_key(path, &identity)?;
     Ok((identity.hosts.len(), added, removed))
 }

@@ -1,7 +1,7 @@
 //! How machines become clients of the token, and cease to be (`records/client.rs`).
 
 use crate::audit::{Event, Note, hex};
-use crate::crypto::{Hash, Secret, random};
+use crate::crypto::{Hash, Secret};
 use crate::error::{Error, Result};
 use crate::store::{Change, Id, Kind, Store};
 use crate::token::policy::{Operation, may_manage};
@@ -45,14 +45,15 @@ fn proof_of_code(store: &Store, code: &Code) -> Result<Vec<u8>> {
 impl Token {
     /// An officer invites a machine, which may then log in as these users, or as anybody if there are none. Its certificate
     /// ends after `valid`. An earlier invitation for the name ends. `ArgumentsBad` for a name that no client can have, or a
-    /// user who is not there; `ActionProhibited` if a client of this name is enrolled.
+    /// user who is not there; `ActionProhibited` if a client of this name is enrolled. `code` must be new and unguessable.
     pub fn invite(
         &self,
         access: Access<'_>,
         name: &str,
         users: &[String],
         valid: Option<Duration>,
-    ) -> Result<Code> {
+        code: &Code,
+    ) -> Result<()> {
         may_manage(access, Operation::ManageMembers)?;
         let officer = access.login.ok_or(Error::UserNotLoggedIn)?;
         let is_plain = name.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c));
@@ -61,8 +62,7 @@ impl Token {
                 Error::ArgumentsBad.because("a client's name has 1 to 64 letters, digits, and any of -._")
             );
         }
-        let (store, mut code) = (self.store()?, Code::default());
-        random::fill(&mut code)?;
+        let store = self.store()?;
         let id_of = |name: &String| match store.user_named(name)? {
             Some(user) => Ok(user.header.id),
             None => Err(Error::ArgumentsBad.because(format_args!("there is no user {name}"))),
@@ -73,7 +73,7 @@ impl Token {
             users: users.iter().map(id_of).collect::<Result<_>>()?,
             invited_until: Some(wall_clock() + INVITATION.as_secs()),
             valid_until: valid.map(|valid| wall_clock().saturating_add(valid.as_secs())),
-            proof: proof_of_code(&store, &code)?,
+            proof: proof_of_code(&store, code)?,
             tickets: Secret::random(32)?.to_vec(),
         };
         self.write(&store, Durable::AsConfigured, |change| {
@@ -86,8 +86,7 @@ impl Token {
             }
             client.save(change)?;
             change.audit(access.login, client.note(Event::ClientInvited).detail("users", users.join(" ")))
-        })?;
-        Ok(code)
+        })
     }
 
     /// A machine shows its code, and gets the certificate that `certify` makes. `PinIncorrect` for a code that this host does

@@ -6,7 +6,9 @@ use crate::token::Client;
 use std::time::Duration;
 
 fn enrolled(token: &Token, name: &str) -> Client {
-    let code = token.invite(access(&login(token, Role::Officer, "so")), name, &[], None).unwrap();
+    let mut code = [0; 16];
+    crate::crypto::random::fill(&mut code).unwrap();
+    token.invite(access(&login(token, Role::Officer, "so")), name, &[], None, &code).unwrap();
     let certificate = token.enroll(&code, |_| Ok(name.into())).unwrap();
     token.client_with(&certificate).unwrap().unwrap()
 }
@@ -58,7 +60,7 @@ fn only_an_officer_invites_and_revokes() {
     let token = house.process();
     enrolled(&token, "web1");
     let user = login(&token, Role::User, "user");
-    assert_eq!(token.invite(access(&user), "web2", &[], None), Err(Error::UserNotLoggedIn));
+    assert_eq!(token.invite(access(&user), "web2", &[], None, &[0; 16]), Err(Error::UserNotLoggedIn));
     assert_eq!(token.revoke(access(&user), "web1"), Err(Error::UserNotLoggedIn));
     let record = token.client_ids().unwrap()[0];
     let by_id = vec![(CKA_UNIQUE_ID, crate::object::Value::Bytes(record.text().to_vec()))];

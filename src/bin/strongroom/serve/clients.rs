@@ -1,16 +1,18 @@
 //! `strongroom serve enroll`, `clients` and `revoke`: the machines that may use the token over the network.
 
 use crate::context::Context;
+use crate::enroll::{address, check_host_list, checksum};
 use crate::members::name_or_host;
 use crate::output::{Answer, Failure, Outcome, moment, notice};
 use serde::Serialize;
 use serde_json::json;
 use std::net::SocketAddr;
 use std::time::Duration;
+use strongroom::crypto::random;
 use strongroom::error::Error;
 use strongroom::token::{Client, Token};
+use strongroom_client::Address;
 use strongroom_client::enrolment::Invitation;
-use strongroom_client::{Address, MOST_HOSTS};
 
 #[derive(clap::Args)]
 pub struct Enroll {
@@ -28,11 +30,6 @@ pub struct Enroll {
     valid: Option<Duration>,
 }
 
-fn address(text: &str) -> Result<Address, &'static str> {
-    Address::tls(text.strip_prefix("tls:").unwrap_or(text))
-        .ok_or("a host and its port are needed, such as hsm-a:9466")
-}
-
 fn valid(text: &str) -> Result<Duration, String> {
     const LONGEST: Duration = Duration::from_secs(100 * 366 * 24 * 60 * 60);
     let time = humantime::parse_duration(text).map_err(|error| error.to_string())?;
@@ -46,28 +43,29 @@ impl Enroll {
             [] => usual_hosts(token, context.config()?.service.listen)?,
             given => given.to_vec(),
         };
-        if hosts.len() > MOST_HOSTS || (1..hosts.len()).any(|place| hosts[..place].contains(&hosts[place])) {
-            return Err(Failure::usage(format!("A client has at most {MOST_HOSTS} hosts, and each once."))
-                .next("name them with --hosts."));
-        }
+        check_host_list(&hosts)?;
         let officer = context.officer(false)?;
         let host = token.appliance()?.ok_or(Error::TokenNotRecognized)?.public;
-        let code =
-            token.invite(officer.access(), name, &self.users, self.valid).map_err(|error| match error {
+        let mut invitation = Invitation { hosts, slot: token.config().id, code: Default::default(), host };
+        random::fill(&mut invitation.code)?;
+        checksum::add(&mut invitation);
+        token.invite(officer.access(), name, &self.users, self.valid, &invitation.code).map_err(|error| {
+            match error {
                 Error::ActionProhibited => Failure::new(format!("There is a client {name} already."))
                     .next(format!("choose another name, or `strongroom serve revoke {name}` first.")),
                 Error::ArgumentsBad => {
                     Failure::usage(format!("{name} was not invited.")).next("correct the name or --users.")
                 }
                 other => other.into(),
-            })?;
+            }
+        })?;
         if self.users.is_empty() {
             notice(format!(
                 "Warning: {name} may try the password of any user, and so lock any crypto user. To limit it, run this command \
                  again with --users."
             ));
         }
-        let line = Invitation { hosts, slot: token.config().id, code, host }.to_string();
+        let line = invitation.to_string();
         let quoted = if line.contains('[') { format!("'{line}'") } else { line.clone() };
         let sentence = format!(
             "Run this on {name} within an hour, while this host's service runs. It works once, for whoever has it:\n\

@@ -1,11 +1,11 @@
 //! `strongroom serve host-key`: shows or renews the key by which clients recognise this host.
 
 use crate::context::Context;
+use crate::enroll::checksum::trust_line;
 use crate::output::{Answer, Failure, Outcome};
 use serde_json::json;
 use strongroom::error::Error;
 use strongroom::service::command::Hosts;
-use strongroom_client::enrolment::HostKeys;
 
 #[derive(clap::Args)]
 pub struct HostKey {
@@ -31,7 +31,7 @@ impl HostKey {
             })?;
         }
         let fingerprint = token.appliance()?.ok_or(Error::TokenNotRecognized)?.fingerprint();
-        let line = HostKeys(Hosts::of(token)?.keys).to_string();
+        let line = trust_line(&Hosts::of(token)?.keys);
         let mut clients: Vec<String> = token.clients()?.into_iter().map(|client| client.name).collect();
         clients.sort();
         let introduction = match self.renew {

@@ -1,0 +1,234 @@
+//! Enrolment as people do it: pasted lines, damaged lines, and several clients on one machine.
+
+use super::{Site, has, identity};
+use base64::Engine;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use pkcs11_tests::network::{Tap, address, answer, invite, refusal, strongroom};
+use serde_json::{Value, json};
+use std::fs;
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::process::{Output, Stdio};
+
+fn with_input(config: &Path, words: &[&str], input: &[u8]) -> Output {
+    let mut command = strongroom(config, words);
+    let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
+    let mut child = child.expect("strongroom");
+    child.stdin.take().expect("a pipe").write_all(input).expect("the input");
+    child.wait_with_output().expect("strongroom")
+}
+
+fn errors(output: &Output) -> String {
+    String::from_utf8_lossy(&output.stderr).into_owned()
+}
+
+fn data(output: &Output) -> Value {
+    serde_json::from_slice::<Value>(&output.stdout).expect("JSON")["data"].take()
+}
+
+fn wrapped(text: &str, width: usize, separator: &str) -> String {
+    text.as_bytes().chunks(width).map(String::from_utf8_lossy).collect::<Vec<_>>().join(separator)
+}
+
+/// How a line arrives. `command` is what precedes it in the host's answer.
+fn pasted_forms(command: &str, line: &str) -> Vec<Vec<u8>> {
+    let whole = format!("{command} {line}");
+    let texts = [
+        line.to_owned(),
+        line.replace(',', ", "),
+        line.replace(',', " "),
+        line.replace(',', ",\r\n"),
+        wrapped(line, 7, "\n"),
+        wrapped(&whole, 1, "\n"),
+        format!("Hi,\n\n> > {}\n\nRegards\nAlice", wrapped(&whole, 30, "\n> > ")),
+        wrapped(&whole, 25, " \\\n    "),
+        format!("PS C:\\Users\\web> {}\r\n", wrapped(&whole, 40, " `\r\n>> ")),
+        format!("root@web1:/srv/1/app# sudo {command} '{line}' --slot 1"),
+        format!("10:30 Please run `{whole}`. Thanks, Alice"),
+        format!("\u{201c}{line}\u{201d}"),
+        format!("\u{feff}{line}."),
+        format!("{line} Regards"),
+        json!({ "error_code": 0, "data": { "line": line } }).to_string(),
+    ];
+    let marked = format!("\u{feff}{whole}\r\n");
+    let encoded = [
+        marked.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+        marked.encode_utf16().flat_map(u16::to_be_bytes).collect(),
+        [whole.as_bytes(), b"\nGr\xfc\xdfe"].concat(),
+    ];
+    texts.into_iter().map(String::into_bytes).chain(encoded).collect()
+}
+
+/// A configuration that cannot be written. A line that is accepted fails there, before any connection.
+fn unwritable(site: &Site) -> PathBuf {
+    site.config.join("config.toml")
+}
+
+#[test]
+fn pasted_lines_keep_all_their_hosts() {
+    let site = Site::new(1);
+    // The second host is down.
+    let hosts = [&*site.hosts[0].address, &address()];
+    for form in 0..pasted_forms("", "").len() {
+        let name = format!("web{form}");
+        let text =
+            pasted_forms("strongroom enroll", &invite(&site.config, &name, &hosts, &[])).swap_remove(form);
+        let output = with_input(&site.machine(&name), &["enroll", "-", "--json"], &text);
+        assert_eq!(data(&output)["hosts"], json!(hosts), "form {form}: {output:?}");
+        assert_eq!(errors(&output), "", "form {form}");
+    }
+    let line = invite(&site.config, "words", &hosts, &[]).replace(',', ", ").replace("/0/", " /0/");
+    let words: Vec<&str> = ["enroll", "strongroom", "enroll"].into_iter().chain(line.split(' ')).collect();
+    assert_eq!(answer(&site.machine("words"), &words)["hosts"], json!(hosts));
+}
+
+#[test]
+fn lines_without_a_checksum_are_read_in_all_forms() {
+    let site = Site::new(1);
+    let line = site.invite("web1");
+    let mut secret = BASE64_URL_SAFE_NO_PAD.decode(&line[line.len() - 64..]).expect("base64");
+    secret[..16].fill(7);
+    let (live, down) = (&site.hosts[0].address, [address(), address()]);
+    let old =
+        |first: &str, second: &str| format!("{first},{second}/0/{}", BASE64_URL_SAFE_NO_PAD.encode(&secret));
+    // Such a code is sent. This host does not know it.
+    has(&refusal(&site.machine("web1"), &["enroll", &old(live, &down[0])]), "used already");
+    for (form, text) in pasted_forms("strongroom enroll", &old(&down[0], &down[1])).iter().enumerate() {
+        let said = errors(&with_input(&site.machine("web1"), &["enroll", "-"], text));
+        let is_uncertain = said.contains(&format!("No host answers at {},", down[0]));
+        assert!(is_uncertain || said.contains(&format!("at {}:", down.join(", "))), "form {form}: {said}");
+    }
+    let unreadable_host = old(&format!("{live}x"), &format!(" {live}"));
+    has(&refusal(&unwritable(&site), &["enroll", &unreadable_host]), "it was cut");
+}
+
+#[test]
+fn every_truncation_and_typo_is_named_before_any_connection() {
+    let site = Site::new(0);
+    let line = invite(&site.config, "web1", &[&address(), &address()], &[]);
+    let said = |text: &str| errors(&with_input(&unwritable(&site), &["enroll", "-"], text.as_bytes()));
+    // Released clients accept exactly this form.
+    assert_eq!(line.split('/').skip(1).map(str::len).collect::<Vec<_>>(), [1, 64]);
+    assert!(said(&line).contains("cannot be written") && !said(&line).contains("typo"));
+    for at in 1..line.len() {
+        let mut typo = line.clone().into_bytes();
+        typo[at] = if typo[at] == b'1' { b'2' } else { b'1' };
+        let mut exchanged = line.clone().into_bytes();
+        exchanged.swap(at - 1, at);
+        let changed = [typo, exchanged].map(|bytes| String::from_utf8(bytes).expect("text"));
+        for text in [format!("{}\nRegards", &line[..at]), line[at..].to_owned()].iter().chain(&changed) {
+            let said = said(text);
+            // "Regards" may happen to supply the missing characters.
+            let is_whole =
+                text.replace('\n', "") == format!("{line}{}", &"Regards"[(line.len() - at).min(7)..]);
+            assert!(
+                *text == line || is_whole || said.contains("was cut") || said.contains("typo"),
+                "{text}: {said}"
+            );
+        }
+    }
+    has(&said(line.split_once(',').expect("two hosts").1), "only 1 of the 2 hosts");
+    has(&said(&format!("{line}\n{}\nRegards", invite(&site.config, "web2", &[&address()], &[]))), "several");
+    has(&said(""), "is empty");
+}
+
+#[test]
+fn replaced_addresses_must_answer_or_be_named() {
+    let site = Site::new(1);
+    let (real, nat, down) = (&*site.hosts[0].address, Tap::before(&site.hosts[0]), address());
+    let printed = [address(), address()];
+    let line = |name| invite(&site.config, name, &[&printed[0], &printed[1]], &[]);
+    let edited = line("web1").replace(&printed[0], &nat.address);
+    has(&refusal(&site.machine("web1"), &["enroll", &edited]), &format!("No host answers at {}", printed[1]));
+    let output =
+        with_input(&site.machine("web1"), &["enroll", "--json", &edited.replace(&printed[1], real)], b"");
+    assert_eq!(data(&output)["hosts"], json!([nat.address, real]));
+    has(&errors(&output), "checksum");
+    let named =
+        answer(&site.machine("web2"), &["enroll", &line("web2"), "--hosts", &format!("{real},{down}")]);
+    assert_eq!(named["hosts"], json!([real, down]));
+}
+
+#[test]
+fn trust_lines_are_read_whole_or_not_at_all() {
+    let site = Site::new(1);
+    let client = site.enroll("web1", &[]);
+    let line = answer(&site.config, &["serve", "host-key"])["line"].as_str().expect("a line").to_owned();
+    let key = line.rsplit(':').next().expect("a key");
+    let without_checksum = format!("keys:{key},{}", BASE64_URL_SAFE_NO_PAD.encode([7; 32]));
+    let trust = |text: &[u8]| with_input(&client, &["enroll", "--force", "--json", "--trust", "-"], text);
+    for (line, count) in [(&without_checksum, 2), (&line, 1)] {
+        for (form, text) in pasted_forms("strongroom enroll --trust", line).iter().enumerate() {
+            assert_eq!(data(&trust(text))["hosts"], count, "form {form} of {line}");
+        }
+    }
+    let before = fs::read(identity(&client)).expect("its key");
+    for at in 0..line.len() {
+        let mut typo = line.clone().into_bytes();
+        typo[at] = if typo[at] == b'A' { b'E' } else { b'A' };
+        for text in [&typo, &line.as_bytes()[..at]] {
+            assert_eq!(trust(text).status.code(), Some(2), "{}", String::from_utf8_lossy(text));
+        }
+    }
+    assert_eq!(fs::read(identity(&client)).expect("its key"), before);
+    has(&refusal(&client, &["enroll", &line]), "--trust");
+}
+
+#[test]
+fn no_enrolment_overwrites_a_key() {
+    let site = Site::new(1);
+    let shared = site.machine("machine");
+    let own = |name: &str| shared.with_file_name(format!("{name}.toml"));
+    // At the same time: three configurations in one folder, and three tokens' slots in one configuration.
+    let taps = [(); 3].map(|()| Tap::before(&site.hosts[0]));
+    let apart = ["a", "b", "c"].map(|name| (own(name), site.invite(name)));
+    let together =
+        [0, 1, 2].map(|n| (shared.clone(), invite(&site.config, &format!("s{n}"), &[&taps[n].address], &[])));
+    let answers: Vec<Value> = std::thread::scope(|scope| {
+        let threads = apart
+            .iter()
+            .chain(&together)
+            .map(|(config, line)| scope.spawn(move || answer(config, &["enroll", line])));
+        threads.collect::<Vec<_>>().into_iter().map(|thread| thread.join().expect("an enrolment")).collect()
+    });
+    let key = |path: &Value| fs::read(path.as_str().expect("a path")).expect("a key");
+    let keys: std::collections::BTreeSet<_> = answers.iter().map(|answer| key(&answer["identity"])).collect();
+    assert_eq!(keys.len(), 6);
+    for slot in ["0", "1", "2"] {
+        answer(&shared, &["serve", "status", "--slot", slot]);
+    }
+
+    let first = key(&answers[0]["identity"]);
+    let again = answer(&own("a"), &["enroll", &site.invite("again")]);
+    assert_eq!(again["identity"], answers[0]["identity"]);
+    assert!(key(&again["previous_identity"]) == first && key(&again["identity"]) != first);
+}
+
+#[test]
+fn a_local_failure_leaves_the_invitation_valid() {
+    let site = Site::new(1);
+    let (line, config) = (site.invite("web1"), site.machine("web1"));
+    let folder = config.parent().expect("a folder");
+    fs::create_dir(folder).expect("a folder");
+    for (content, cause) in [
+        ("[[slot", "cannot be used"),
+        ("[[slot]]\nid = 1\n", "another slot 1"),
+        ("slot = [{ id = 0 }]\n", "would be invalid"),
+    ] {
+        fs::write(&config, content).expect("a configuration");
+        has(&refusal(&config, &["enroll", &line, "--slot", "1"]), cause);
+        assert_eq!(fs::read_to_string(&config).expect("it is there"), content);
+        assert_eq!(fs::read_dir(folder).expect("a folder").count(), 1);
+    }
+    let link = folder.join("link.toml");
+    std::os::unix::fs::symlink("missing/config.toml", &link).expect("a link");
+    has(&refusal(&link, &["enroll", &line]), "cannot be written");
+    has(&refusal(&config, &["enroll", &line, "--machine"]), "--machine and --config");
+
+    // PowerShell writes UTF-16.
+    let utf16: Vec<u8> = "\u{feff}# Empty\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
+    fs::write(&config, utf16).expect("a configuration");
+    let output = with_input(&config, &["enroll", &line, "--slot", "1"], b"");
+    assert_eq!(String::from_utf8_lossy(&output.stdout).matches("--slot 1").count(), 1, "{output:?}");
+    answer(&config, &["serve", "status", "--slot", "1"]);
+}
