@@ -74,7 +74,7 @@ fn machine_configuration() -> Result<PathBuf, Failure> {
 
 #[cfg(windows)]
 fn machine_configuration() -> Result<PathBuf, Failure> {
-    crate::windows::prepare_machine_configuration()
+    crate::windows::machine::prepare()
 }
 
 pub fn address(text: &str) -> Result<Address, &'static str> {
