@@ -68,20 +68,25 @@ pub fn verify(invitation: &Invitation) -> Verdict {
         (true, true) => Verdict::Intact,
         (true, false) => Verdict::Mistyped,
         (false, true) => Verdict::OtherAddresses(usize::from(invitation.code[0] >> 4) + 1),
-        (false, false) if has_mistyped_address_checksum(invitation) => Verdict::Mistyped,
+        (false, false) if has_typo_in_both_parts(invitation) => Verdict::Mistyped,
         (false, false) => Verdict::Unchecked,
     }
 }
 
-/// A typo in the address checksum invalidates both checksums. So does exchanging its last character with the next one.
-fn has_mistyped_address_checksum(invitation: &Invitation) -> bool {
+/// Whether one typo explains that both checksums are invalid: one in the address checksum itself, or two exchanged characters
+/// at a border between the parts.
+fn has_typo_in_both_parts(invitation: &Invitation) -> bool {
     let mut corrected = invitation.clone();
     corrected.code[..LENGTH].copy_from_slice(&address_checksum(&invitation.hosts));
-    let mut line: Vec<char> = invitation.to_string().chars().collect();
+    let line = invitation.to_string();
     let after_checksum = line.len() - super::pasted::SECRET_CHARACTERS + LENGTH * 8 / 6;
-    line.swap(after_checksum - 1, after_checksum);
-    let exchanged = Invitation::parse(&String::from_iter(line));
-    [corrected].iter().chain(&exchanged).any(|invitation| validity(invitation) == (true, true))
+    let borders = line.find('/').into_iter().flat_map(|slash| [slash, slash + 1]).chain([after_checksum]);
+    let exchanged = borders.filter_map(|border| {
+        let mut characters: Vec<char> = line.chars().collect();
+        characters.swap(border - 1, border);
+        Invitation::parse(&String::from_iter(characters))
+    });
+    exchanged.chain([corrected]).any(|invitation| validity(&invitation) == (true, true))
 }
 
 /// `keys:CHECKSUM:KEY,KEY`. The checksum comes first, so that a line cannot lose it by being cut.
