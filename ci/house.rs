@@ -42,7 +42,7 @@ const FOLDERS: &[(&str, &str)] = &[
     (
         KEY_COMMANDS,
         "create lifecycle replicate transport wrap > import rotate > generate > describe > list > attributes \
-         > key_stores refusal versions > find method result state > names",
+         > key_stores refusal versions > find method result state > algorithm names",
     ),
 ];
 
