@@ -180,7 +180,7 @@ fn what_key_list_prints_is_valid_input() {
     assert_eq!(json(home, &format!("strongroom key info {key_id} --json"))["id"], signing["id"]);
     let short = succeeds(home, "strongroom key list short");
     assert_eq!(short.matches(" 0x01\n").count(), 2, "{short}");
-    succeeds(home, "strongroom crypto sign 0x01 --data x");
+    succeeds(home, "strongroom crypto sign 0x01 --data x && strongroom crypto sign --key-id 0x01 --data x");
     fails(home, 1, "strongroom key delete 01 --yes");
     let shown = at_a_terminal(home, "", "strongroom key list sign");
     let rows: Vec<_> = shown.lines().skip(1).collect();

@@ -38,9 +38,9 @@ pub struct Parameters {
 #[derive(Clone)]
 pub struct Bytes(pub Vec<u8>);
 
-/// Hex with or without colons.
+/// Hex with or without colons and `0x`.
 pub fn hex(text: &str) -> Result<Bytes, String> {
-    let digits = text.replace(':', "");
+    let digits = text.strip_prefix("0x").unwrap_or(text).replace(':', "");
     match from_hex(&digits) {
         Some(bytes) => Ok(Bytes(bytes)),
         None if digits.chars().all(|digit| digit.is_ascii_hexdigit()) => {
