@@ -68,7 +68,7 @@ fn an_enrolment_is_listed_on_the_host_and_on_the_client() {
     let vault = Vault::new();
     let free = std::net::TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr());
     let address = free.expect("a free port").to_string();
-    let _service = Service::listening(&vault.path("strongroom.toml"), (&vault.path("socket"), &address), &[]);
+    let service = Service::listening(&vault.path("strongroom.toml"), (&vault.path("socket"), &address), &[]);
     let invite = format!("strongroom serve enroll --users user --hosts {address}");
     vault.plays(&format!(
         "{invite} short --for 2d | strongroom --config short/short.toml enroll -
@@ -92,4 +92,15 @@ fn an_enrolment_is_listed_on_the_host_and_on_the_client() {
     assert!(warning(&vault, short, "certificates").contains("in 3 days"));
     let lasting = "strongroom --config lasting/lasting.toml expiring --within 9000y";
     assert_eq!(expiring(&vault, lasting), rows(3, &[certificate]));
+
+    // Every slot is checked, and one that cannot be checked is an error.
+    vault.plays(&format!("{invite} second --for 1d | strongroom {short} --slot 5 enroll -"));
+    let both = format!("strongroom {short} expiring --within 50h");
+    let enrolments = ["enrolment second expiring", "enrolment short expiring"];
+    assert_eq!(expiring(&vault, &both), rows(3, &enrolments));
+    assert_eq!(expiring(&vault, &format!("{both} --slot 5")), rows(3, &enrolments[..1]));
+    drop(service);
+    assert_eq!(expiring(&vault, &both), rows(1, &enrolments));
+    let expired = ["enrolment second expired", "enrolment short expired"];
+    assert_eq!(expiring(&vault, &format!("faketime -f +3d {both}")), rows(3, &expired));
 }
