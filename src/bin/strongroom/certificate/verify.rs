@@ -136,25 +136,25 @@ fn parse(identifier: &AlgorithmIdentifierOwned, key: &ObjectIdentifier) -> Resul
 impl Algorithm {
     /// The mechanism that verifies it with a key of this type.
     fn usage(self, key_type: u64) -> Option<Usage> {
-        let (hash, unhashed) = match (self, key_type) {
-            (Algorithm::Pkcs1(hash), CKK_RSA) => (Some(hash), CKM_RSA_PKCS),
-            (Algorithm::Pss { hash, .. }, CKK_RSA) => (Some(hash), CKM_RSA_PKCS_PSS),
-            (Algorithm::Ecdsa(hash), CKK_EC) => (Some(hash), CKM_ECDSA),
-            (Algorithm::Pure, CKK_EC_EDWARDS) => (None, CKM_EDDSA),
-            (Algorithm::Pure, CKK_ML_DSA) => (None, CKM_ML_DSA),
-            (Algorithm::Pure, CKK_SLH_DSA) => (None, CKM_SLH_DSA),
+        let hash = match (self, key_type) {
+            (Algorithm::Pkcs1(hash) | Algorithm::Pss { hash, .. }, CKK_RSA)
+            | (Algorithm::Ecdsa(hash), CKK_EC) => Some(hash),
+            (Algorithm::Pure, CKK_EC_EDWARDS | CKK_ML_DSA | CKK_SLH_DSA) => None,
             _ => return None,
         };
-        let unhashed = mechanism::all().find(|row| row.id == unhashed)?;
+        let is_pss = matches!(self, Algorithm::Pss { .. });
         let is_same_scheme = |row: &&Mechanism| {
             row.sign.is_some()
                 && row.keys.contains(&key_type)
-                && (row.params == Shape::Pss) == (unhashed.params == Shape::Pss)
+                && (row.params == Shape::Pss) == is_pss
+                && !row.name.contains("_HASH_")
         };
-        let mut hashing = mechanism::all().filter(is_same_scheme).map(Usage::of_data);
-        // PKCS#11 has no mechanisms with SHA-512/224 and SHA-512/256, so the command computes those hashes.
-        let found = hashing.find(|usage| hash.is_some() && usage.signed_hash() == hash);
-        Some(found.unwrap_or(Usage { mechanism: unhashed, hash }))
+        let rows = || mechanism::all().filter(is_same_scheme);
+        rows().map(Usage::of_data).find(|usage| usage.signed_hash() == hash).or_else(|| {
+            // PKCS#11 has no RSA mechanisms with SHA-512/224 and SHA-512/256, so the command computes those hashes.
+            let mechanism = rows().find(|row| matches!(row.id, CKM_RSA_PKCS | CKM_RSA_PKCS_PSS))?;
+            Some(Usage { mechanism, hash })
+        })
     }
 }
 
