@@ -117,7 +117,7 @@ fn what_is_not_read_names_the_command_that_converts_it() {
     vault.openssl("genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-384 -out key.pem");
     let old = "-provider legacy -provider default -v1 PBE-MD5-DES";
     vault.openssl(&format!("pkcs8 -topk8 {old} -in key.pem -passout pass:secret -out pbes1.pem"));
-    vault.openssl("ec -in key.pem -aes256 -passout pass:secret -out dek.pem");
+    vault.openssl("ec -in key.pem -camellia256 -passout pass:secret -out dek.pem");
     vault.openssl("req -x509 -new -key key.pem -subj /CN=own -days 30 -out own.crt");
     let export = "pkcs12 -export -nomac -inkey key.pem -in own.crt -passout pass:secret";
     vault.openssl(&format!("{export} -out no&mac.p12"));
@@ -195,4 +195,179 @@ fn two_keys_of_one_file_get_two_names() {
         let public = vault.openssl(&format!("pkey -in {file} -pubout"));
         assert_eq!(vault.said(&["key", "export", label]).as_bytes(), public.trim_ascii_end(), "{label}");
     }
+}
+
+const P256: &str = "genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256";
+
+/// Asserts that the token has the key in this file already, under this label.
+fn is_there_as(vault: &Vault, file: &str, label: &str) {
+    let said = vault.refused(1, &["key", "import", file]);
+    assert!(said.contains(&format!("It is there already, as {label}.")), "{file}: {said}");
+}
+
+fn crlf(bytes: &[u8]) -> Vec<u8> {
+    bytes.split(|byte| *byte == b'\n').collect::<Vec<_>>().join(&b"\r\n"[..])
+}
+
+#[test]
+fn legacy_encrypted_pem_is_read() {
+    let vault = Vault::new();
+    vault.openssl(&format!("{P256} -out ec.pem"));
+    vault.openssl("genrsa -out rsa.pem 1024");
+    for (kind, mechanism) in [("ec", "ecdsa-sha256"), ("rsa", "sha256-rsa-pkcs")] {
+        let encrypt = format!(
+            "pkey -provider legacy -provider default -traditional -in {kind}.pem -passout pass:secret"
+        );
+        vault.write("first", vault.openssl(&format!("{encrypt} -aes128")));
+        vault.said(&["key", "import", "first", "--label", kind]);
+        vault.openssl(&format!("pkey -in {kind}.pem -pubout -out public.pem"));
+        vault.signs(kind, mechanism, "public.pem");
+        for cipher in ["aes192", "aes256", "des3", "des-ede-cbc", "des"] {
+            vault.write(cipher, vault.openssl(&format!("{encrypt} -{cipher}")));
+            is_there_as(&vault, cipher, kind);
+        }
+    }
+    let pem = String::from_utf8(vault.read("aes256")).expect("text");
+    for (from, to) in [("\n", "\r\n"), ("\n", "\n\n"), ("\n\n", "\n"), ("\n", "\n  ")] {
+        vault.write("saved", pem.replace(from, to));
+        is_there_as(&vault, "saved", "rsa");
+    }
+    // The password file is read like all others: here as PowerShell writes it.
+    let import = ["key", "import", "aes256", "--skip-existing", "--key-password-file", "password"];
+    vault.write("password", utf16("secret\r\n", b"\xff\xfe", u16::to_le_bytes));
+    vault.said(&import);
+    vault.write("password", "other");
+    let said = vault.refused(1, &import);
+    assert!(said.contains("the password is wrong") && !said.contains("damaged"), "{said}");
+}
+
+#[test]
+fn rsa_pss_public_keys_match_their_private_keys() {
+    let vault = Vault::new();
+    vault.write("message", "to be signed");
+    let parameters = " -pkeyopt rsa_pss_keygen_md:sha256 -pkeyopt rsa_pss_keygen_mgf1_md:sha256 -pkeyopt rsa_pss_keygen_saltlen:32";
+    for (name, parameters) in [("plain", ""), ("restricted", parameters)] {
+        vault.openssl(&format!(
+            "genpkey -algorithm RSA-PSS -pkeyopt rsa_keygen_bits:1024{parameters} -out key.pem"
+        ));
+        vault.openssl("pkey -in key.pem -pubout -out public.pem");
+        vault.openssl("pkey -in key.pem -pubout -outform DER -out public.der");
+        let public = vault.json(&["key", "import", "public.der", "--label", name])["files"][0].clone();
+        is_there_as(&vault, "public.pem", name);
+        vault.openssl("dgst -sha256 -sigopt rsa_pss_saltlen:32 -sign key.pem -out signature message");
+        vault.said(&["crypto", "verify", name, "message", "signature"]);
+        let private = vault.json(&["key", "import", "key.pem", "--label", name])["files"][0].clone();
+        assert_eq!(private["objects"], serde_json::json!(["private RSA-1024"]));
+        assert_eq!(private["key_id"], public["key_id"]);
+    }
+}
+
+#[test]
+fn pkcs7_in_ber_is_read() {
+    let vault = Vault::new();
+    vault.openssl(&format!("{P256} -out key.pem"));
+    vault.openssl("req -x509 -new -key key.pem -subj /CN=own -out own.crt");
+    // A key in the signed content is not imported.
+    vault.write("message", [vault.read("key.pem"), vec![7; 9000]].concat());
+    let sign = "-sign -stream -nodetach -binary -in message -signer own.crt -inkey key.pem";
+    vault.openssl(&format!("cms {sign} -outform DER -out cms.der"));
+    assert_eq!(vault.read("cms.der")[1], 0x80, "an indefinite length");
+    assert_eq!(
+        vault.json(&["key", "import", "cms.der"])["files"][0]["objects"],
+        serde_json::json!(["certificate"])
+    );
+    vault.openssl(&format!("cms {sign} -outform PEM -out cms.pem"));
+    vault.openssl(&format!("smime {sign} -outform PEM -out pkcs7.pem"));
+    // A definite length that is longer than it must be.
+    let der = vault.openssl("crl2pkcs7 -nocrl -certfile own.crt -outform DER");
+    vault.write("long.der", [&[0x30, 0x84, 0, 0], &der[2..]].concat());
+    for file in ["own.crt", "cms.pem", "pkcs7.pem", "long.der"] {
+        is_there_as(&vault, file, "own");
+    }
+}
+
+#[test]
+fn well_formed_files_are_named_and_not_called_damaged() {
+    let vault = Vault::new();
+    vault.openssl(&format!("{P256} -out key.pem"));
+    vault.openssl("req -x509 -new -key key.pem -subj /CN=own -out own.crt");
+    vault.openssl("dsaparam -out dsa-parameters.pem 1024");
+    vault.openssl("gendsa -out dsa.pem dsa-parameters.pem");
+    vault.openssl("genpkey -algorithm EC -pkeyopt ec_paramgen_curve:sect283k1 -out binary.pem");
+    vault.openssl("genpkey -algorithm DHX -pkeyopt dh_rfc5114:2 -out dhx.pem");
+    let names = |bytes: Vec<u8>, what: &str| {
+        vault.write("file", bytes);
+        let said = vault.refused(1, &["key", "import", "file"]);
+        assert!(said.contains(what) && !said.contains("damaged"), "{what}: {said}");
+    };
+    for (command, what) in [
+        ("pkcs8 -topk8 -nocrypt -in dsa.pem", "a DSA key"),
+        ("pkcs8 -topk8 -passout pass:secret -in dsa.pem", "a DSA key"),
+        ("dsa -in dsa.pem", "a DSA key"),
+        ("pkey -pubout -in dsa.pem", "a DSA key"),
+        ("dsaparam -in dsa-parameters.pem", "DSA parameters"),
+        ("dhparam -5 512", "Diffie-Hellman parameters"),
+        ("ecparam -name prime256v1", "EC parameters"),
+        ("ecparam -name prime256v1 -param_enc explicit", "EC parameters"),
+        ("pkcs8 -topk8 -nocrypt -in binary.pem", "the curve sect283k1"),
+        ("ec -in binary.pem", "the curve sect283k1"),
+        ("pkey -pubout -in binary.pem", "the curve sect283k1"),
+        ("pkey -pubout -in dhx.pem", "X9.42"),
+        (
+            "pkcs8 -topk8 -v2 camellia128 -passout pass:secret -in key.pem",
+            "encrypted in a way that is not supported",
+        ),
+        ("req -new -key key.pem -subj /CN=own", "request"),
+        ("cms -encrypt -stream -in key.pem -recip own.crt", "enveloped data"),
+        ("cms -digest_create -in key.pem", "digestedData"),
+        ("crl2pkcs7 -nocrl", "without certificates"),
+    ] {
+        for form in ["PEM", "DER"] {
+            let (name, options) = command.split_once(' ').expect("options");
+            names(vault.openssl(&format!("{name} -outform {form} {options}")), what);
+        }
+    }
+    names(vault.openssl("dgst -sign key.pem own.crt"), "signature");
+    names(vault.openssl("ts -query -data own.crt"), "a time-stamp request");
+    names(vec![0x30, 10, 0x30, 4, 6, 2, 0x2a, 3, 3, 2, 0, 1], "the algorithm 1.2.3");
+    names(br#"{"kty":"EC","crv":"P-192","x":"AA","y":"AA"}"#.into(), "the curve \"P-192\"");
+    assert!(vault.keys().is_empty());
+}
+
+#[test]
+fn truncated_files_are_called_truncated() {
+    let vault = Vault::new();
+    vault.openssl(&format!("{P256} -out key.pem"));
+    vault.openssl("req -x509 -new -key key.pem -subj /CN=own -out own.crt");
+    ssh_keygen(&vault, "ssh", "-t ed25519 -N ");
+    let made = [
+        "pkey -in key.pem -outform DER",
+        "pkcs8 -topk8 -passout pass:secret -in key.pem -outform DER",
+        "ec -aes128 -passout pass:secret -in key.pem",
+        "x509 -in own.crt -outform DER",
+        "crl2pkcs7 -nocrl -certfile own.crt",
+        "cms -sign -stream -nodetach -in own.crt -signer own.crt -inkey key.pem -outform DER",
+        "pkcs12 -export -inkey key.pem -in own.crt -passout pass:secret",
+    ];
+    let others =
+        [vault.read("ssh"), vault.read("ssh.pub")[..80].into(), br#"{"kty":"oct","k":"AAAA"}"#.into()];
+    std::fs::create_dir(vault.path("cut")).expect("folder");
+    let mut count = 0;
+    for whole in made.map(|command| vault.openssl(command)).into_iter().chain(others) {
+        for length in (12..whole.len() - 1).step_by(5).chain([whole.len() - 2]) {
+            count += 1;
+            vault.write(&format!("cut/{count}.key"), &whole[..length]);
+        }
+    }
+    let said = vault.refused(1, &["key", "import", "cut"]);
+    let reasons: Vec<_> = said.lines().filter(|line| line.contains(".key: ")).collect();
+    assert_eq!(reasons.len(), count, "{said}");
+    reasons.iter().for_each(|reason| assert!(reason.contains("it is truncated"), "{reason}"));
+    // A binary file that was copied as text. Serial number 10 is a line feed.
+    vault.write(
+        "text.der",
+        crlf(&vault.openssl("req -x509 -key key.pem -subj /CN=a -set_serial 10 -outform DER")),
+    );
+    let said = vault.refused(1, &["key", "import", "text.der"]);
+    assert!(said.contains("Windows line ends"), "{said}");
 }

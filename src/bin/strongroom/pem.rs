@@ -10,7 +10,9 @@ use strongroom::config;
 use strongroom::crypto::pkcs8::{self, PublicKey};
 use strongroom::crypto::{Edwards, Secret};
 
-const BEGIN: &str = "-----BEGIN ";
+pub const BEGIN: &str = "-----BEGIN ";
+pub const END: &str = "-----END ";
+const DASHES: &str = "-----";
 
 /// The text of a file, if there is PEM in it. Spaces around its lines are removed, and what marks a quotation in a mail:
 /// copying from a terminal, a YAML file or a mail adds them. The `\n` of a JSON file becomes a new line.
@@ -21,12 +23,16 @@ pub fn text(bytes: &[u8]) -> Option<Secret> {
     let text = text.replace("\r\n", "\n").replace('\r', "\n");
     let (mut lines, mut is_header) = (String::with_capacity(text.len()), false);
     for line in text.lines().map(|line| line.trim_start_matches([' ', '\t', '>']).trim_end()) {
-        // Inside a block, an empty line ends the headers. Elsewhere it has no meaning and is dropped.
-        if !line.is_empty() || is_header {
-            lines += line;
+        if line.is_empty() {
+            continue;
+        }
+        // Exactly one empty line separates a block's headers from its data, however many the file has.
+        if is_header && !line.contains(':') {
             lines.push('\n');
         }
-        is_header = line.contains(':');
+        lines += line;
+        lines.push('\n');
+        is_header = line.contains(':') && !line.contains(BEGIN);
     }
     Some(Secret::from(lines.into_bytes()))
 }
@@ -57,7 +63,19 @@ fn unpacked(text: &str) -> Option<String> {
 pub fn blocks(bytes: &[u8]) -> Option<Vec<Pem>> {
     let text = text(bytes)?;
     let begun = text.windows(BEGIN.len()).filter(|window| *window == BEGIN.as_bytes()).count();
-    pem::parse_many(&text[..]).ok().filter(|blocks| blocks.len() == begun)
+    let is_whole = !ends_within_begin(std::str::from_utf8(&text).ok()?);
+    pem::parse_many(&text[..]).ok().filter(|blocks| is_whole && blocks.len() == begun)
+}
+
+/// Whether a block of this text lacks its END line, or a part of that line.
+pub fn is_truncated(text: &str) -> bool {
+    let has_end = |block: &str| block.split_once(END).is_some_and(|(_, label)| label.contains(DASHES));
+    ends_within_begin(text) || !text.split(BEGIN).skip(1).all(has_end)
+}
+
+/// Dashes alone do not count: they also end a mail or a YAML document.
+fn ends_within_begin(text: &str) -> bool {
+    text.lines().last().is_some_and(|line| line.len() > DASHES.len() && BEGIN.starts_with(line))
 }
 
 pub fn encode(tag: &str, der: Vec<u8>) -> String {

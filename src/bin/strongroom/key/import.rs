@@ -3,8 +3,10 @@
 //! CKA_NEVER_EXTRACTABLE are always false for imported keys.
 
 mod ber;
+mod diagnosis;
 mod encryption;
 mod jwk;
+mod legacy_pem;
 mod other_forms;
 #[cfg(unix)]
 mod pkcs11;

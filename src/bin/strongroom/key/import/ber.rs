@@ -2,7 +2,7 @@
 //! strings in pieces. What needs no change stays as it is, byte by byte, so that signatures still fit.
 
 use strongroom::crypto::Secret;
-use strongroom::crypto::der::{OCTET_STRING, Reader};
+use strongroom::crypto::der::{OCTET_STRING, Reader, SEQUENCE};
 use zeroize::Zeroizing;
 
 const CONSTRUCTED: u8 = 0x20;
@@ -13,6 +13,78 @@ const OPEN: u8 = 0x80;
 const END: &[u8] = &[0, 0];
 /// How deep elements are looked into. Certificates in PKCS#7 go down to about 15.
 const DEPTH: u8 = 40;
+
+pub const SET: u8 = 0x31;
+
+/// One element in BER, with a length in any form.
+#[derive(Clone, Copy)]
+pub struct Element<'a> {
+    /// The first byte of its tag.
+    pub tag: u8,
+    pub contents: &'a [u8],
+    /// With tag, length and end-of-contents octets.
+    pub whole: &'a [u8],
+}
+
+impl<'a> Element<'a> {
+    /// The elements inside; `None` if it is primitive, or its contents are malformed.
+    pub fn children(&self) -> Option<Vec<Element<'a>>> {
+        series(self.contents).filter(|_| self.tag & CONSTRUCTED != 0)
+    }
+
+    fn is_well_formed(&self, depth: u8) -> bool {
+        let are_well_formed = |all: Vec<Element<'_>>| all.iter().all(|child| child.is_well_formed(depth - 1));
+        self.tag & CONSTRUCTED == 0 || depth > 0 && self.children().is_some_and(are_well_formed)
+    }
+}
+
+/// Why bytes do not begin with an element.
+pub enum Malformed {
+    Truncated,
+    Invalid,
+}
+
+/// The first element, and the bytes after it.
+pub fn split(bytes: &[u8]) -> Result<(Element<'_>, &[u8]), Malformed> {
+    split_within(bytes, DEPTH)
+}
+
+fn split_within(bytes: &[u8], depth: u8) -> Result<(Element<'_>, &[u8]), Malformed> {
+    const LONG_TAG: u8 = 0x1f;
+    let (&tag, mut after) = bytes.split_first().ok_or(Malformed::Truncated)?;
+    if tag & LONG_TAG == LONG_TAG {
+        after = &after[after.iter().position(|byte| *byte < 0x80).ok_or(Malformed::Truncated)? + 1..];
+    }
+    let (&first, after) = after.split_first().ok_or(Malformed::Truncated)?;
+    let (contents, rest) = match first {
+        OPEN if tag & CONSTRUCTED != 0 && depth > 0 => {
+            let mut rest = after;
+            while !rest.starts_with(END) {
+                rest = split_within(rest, depth - 1)?.1;
+            }
+            (&after[..after.len() - rest.len()], &rest[END.len()..])
+        }
+        OPEN | 0x85.. => return Err(Malformed::Invalid),
+        _ => definite(first, after).ok_or(Malformed::Truncated)?,
+    };
+    Ok((Element { tag, contents, whole: &bytes[..bytes.len() - rest.len()] }, rest))
+}
+
+/// The elements that follow one another in these bytes; `None` if anything else is among them.
+pub fn series(mut bytes: &[u8]) -> Option<Vec<Element<'_>>> {
+    let mut elements = Vec::new();
+    while !bytes.is_empty() {
+        let (element, rest) = split(bytes).ok()?;
+        elements.push(element);
+        bytes = rest;
+    }
+    Some(elements)
+}
+
+/// Whether the bytes are one SEQUENCE in which every length fits.
+pub fn is_well_formed(bytes: &[u8]) -> bool {
+    matches!(split(bytes), Ok((element, [])) if element.tag == SEQUENCE && element.is_well_formed(DEPTH))
+}
 
 /// The DER of one element in BER. What is no BER comes back as it is.
 pub fn to_der(ber: &[u8]) -> Secret {

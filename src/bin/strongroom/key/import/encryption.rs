@@ -107,7 +107,7 @@ impl<'a> Scheme<'a> {
                     PBE_RC2_40 => rc2_cbc(&derive(Purpose::Key, 5), &iv, &mut plain),
                     _ => return Err(Fault::Unsupported),
                 }
-                unpadded(plain).ok_or(Fault::Password)
+                unpadded(plain, triple_des::BLOCK).ok_or(Fault::Password)
             }
         }
     }
@@ -125,13 +125,13 @@ fn rc2_cbc(key: &[u8], iv: &[u8], text: &mut [u8]) {
 }
 
 /// The text without its padding (RFC 8018 §6.1.1).
-fn unpadded(mut text: Secret) -> Option<Secret> {
+pub fn unpadded(mut text: Secret, block: usize) -> Option<Secret> {
     let padding = usize::from(*text.last()?);
     let length = text.len().checked_sub(padding)?;
     let is_padding =
-        (1..=8).contains(&padding) && text[length..].iter().all(|byte| usize::from(*byte) == padding);
+        (1..=block).contains(&padding) && text[length..].iter().all(|byte| usize::from(*byte) == padding);
     text.truncate(length);
-    (is_padding && (length + padding).is_multiple_of(8)).then_some(text)
+    (is_padding && (length + padding).is_multiple_of(block)).then_some(text)
 }
 
 /// A number that fits.

@@ -1,5 +1,6 @@
 //! JSON Web Keys: one, a list, or a set of them (RFC 7517, RFC 7518, RFC 8037).
 
+use super::diagnosis::{multi_prime, unsupported_key};
 use super::read::{IMPORTABLE, Item, Kind, damaged};
 use crate::output::Failure;
 use base64::Engine;
@@ -28,6 +29,7 @@ struct Key<'a> {
     y: Option<&'a str>,
     d: Option<&'a str>,
     k: Option<&'a str>,
+    oth: Option<serde::de::IgnoredAny>,
     #[serde(borrow, default)]
     x5c: Vec<Cow<'a, str>>,
 }
@@ -54,16 +56,27 @@ pub fn items(path: &Path, text: &str) -> Option<Result<Vec<Item>, Failure>> {
             let what = format!("it is a JSON Web Key of the type {:?}, which is not here", key.kty);
             return Err(damaged(path, &what).next(IMPORTABLE));
         }
+        if let Some(curve) = key.crv.filter(|curve| matches!(key.kty, "EC" | "OKP") && !is_supported(curve)) {
+            return Err(unsupported_key(path, &format!("a JSON Web Key on the curve {curve:?}")));
+        }
         let certificates = key.x5c.iter().map(|text| STANDARD.decode(&**text).ok().map(Kind::Certificate));
         let kinds: Option<Vec<_>> = std::iter::once(kind(key)).chain(certificates).collect();
-        let broken =
-            "its JSON Web Key is damaged, its parts do not belong together, or its curve is not here";
-        let kinds = kinds.ok_or_else(|| damaged(path, broken).next(IMPORTABLE))?;
+        let kinds = kinds.ok_or_else(|| match key.oth {
+            Some(_) => multi_prime(path),
+            None => damaged(path, "its JSON Web Key is damaged, or its parts do not belong together"),
+        })?;
         let name = key.kid.as_ref().map(|name| name.to_string());
         Ok(kinds.into_iter().map(move |kind| Item { kind, name: name.clone() }))
     };
     let items: Result<Vec<_>, _> = keys.iter().map(read).collect();
     Some(items.map(|items| items.into_iter().flatten().collect()))
+}
+
+fn is_supported(curve: &str) -> bool {
+    let name = element(PRINTABLE_STRING, &[curve.as_bytes()]);
+    Curve::from_params(&name).is_some()
+        || Edwards::from_params(&name).is_some()
+        || Montgomery::from_params(&name).is_some()
 }
 
 fn decoded(text: &str) -> Option<Secret> {

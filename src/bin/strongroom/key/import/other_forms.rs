@@ -1,13 +1,11 @@
 //! Files that `key import` cannot read: what they are, and the command that converts them. To add one: a row in
 //! `FORMS`.
 
-use super::read::{IMPORTABLE, PKCS7_OID, damaged, is_text};
+use super::diagnosis::truncated;
+use super::read::{IMPORTABLE, damaged, is_text};
 use crate::output::{Failure, quoted};
+use crate::pem;
 use std::path::Path;
-use strongroom::crypto::der::{INTEGER, OCTET_STRING, OID, Reader, SEQUENCE};
-use strongroom::crypto::pkcs8::EC_OID;
-use x509_parser::certification_request::X509CertificationRequest;
-use x509_parser::prelude::{FromDer, parse_x509_crl};
 
 /// How a form is recognised.
 enum Sign {
@@ -34,14 +32,16 @@ const fn form(sign: Sign, what: &'static str, next: &'static str) -> Form {
     Form { sign, what, next }
 }
 
-const REQUEST: &str = "CERTIFICATE REQUEST";
-const REVOCATIONS: &str = "X509 CRL";
-const DSA: &str = "DSA PRIVATE KEY";
-const PKCS7: &str = "PKCS7";
+pub const REQUEST: &str = "CERTIFICATE REQUEST";
+pub const REVOCATIONS: &str = "X509 CRL";
+pub const DSA: &str = "DSA PRIVATE KEY";
+pub const DH_PARAMETERS: &str = "DH PARAMETERS";
+pub const DSA_PARAMETERS: &str = "DSA PARAMETERS";
+pub const EC_PARAMETERS: &str = "EC PARAMETERS";
 
 const A_REQUEST: &str = "a request for a certificate, and no key";
 const CERTIFIED: &str = "import the certificate that the CA makes of it.";
-const PARAMETERS: &str = "parameters, and no key";
+const DH_GROUP: &str = "Diffie-Hellman parameters, and no key";
 const THE_KEY: &str = "import the key itself.";
 const OPENPGP: &str = "a key of OpenPGP";
 const GNUPG: &str = "GnuPG keeps it; make a new key here.";
@@ -132,16 +132,23 @@ const FORMS: &[Form] = &[
         "an encrypted JSON Web Key",
         "`step crypto jwe decrypt < FILE > new.json` opens it.",
     ),
+    form(Start(b"{"), "JSON without a valid JSON Web Key", "export the key as PEM where it comes from."),
     form(
-        Start(b"{"),
-        "JSON that is cut, or has no JSON Web Key",
-        "export the key as PEM where it comes from.",
+        Words("pkcs7-signature"),
+        "a signed S/MIME message",
+        "`openssl smime -pk7out -in FILE -out new.pem` takes out the signature with its certificates.",
     ),
     form(
-        Block(PKCS7),
-        "PKCS#7 of a kind that is not read",
-        "`openssl pkcs7 -print_certs -in FILE -out new.pem` takes the certificates out.",
+        Words("pkcs7-mime"),
+        "an S/MIME message",
+        "if it is signed, `openssl smime -pk7out -in FILE -out new.pem` takes out the signature with its certificates.",
     ),
+    form(
+        Words("---- BEGIN SSH2 ENCRYPTED PRIVATE KEY"),
+        "a private key of SSH.com",
+        "`puttygen FILE -O private-openssh -o new` converts it.",
+    ),
+    form(Start(b"SSH PRIVATE KEY FILE FORMAT 1"), "a key of SSH version 1", "make a new key here."),
     form(Block(REQUEST), A_REQUEST, CERTIFIED),
     form(Block("NEW CERTIFICATE REQUEST"), A_REQUEST, CERTIFIED),
     form(
@@ -149,9 +156,16 @@ const FORMS: &[Form] = &[
         "a list of revoked certificates, and no key",
         "leave it where programs read it.",
     ),
-    form(Block("DH PARAMETERS"), PARAMETERS, THE_KEY),
-    form(Block("DSA PARAMETERS"), PARAMETERS, THE_KEY),
-    form(Block(DSA), "a DSA key", IMPORTABLE),
+    form(Block(DH_PARAMETERS), DH_GROUP, THE_KEY),
+    form(Block("X9.42 DH PARAMETERS"), DH_GROUP, THE_KEY),
+    form(Block(DSA_PARAMETERS), "DSA parameters, and no key", THE_KEY),
+    form(Block(EC_PARAMETERS), "EC parameters (a curve), and no key", THE_KEY),
+    form(Block(DSA), "a DSA key, which is not supported", IMPORTABLE),
+    form(Block("DSA PUBLIC KEY"), "a DSA key, which is not supported", IMPORTABLE),
+    form(Block("PGP SIGN"), "a signature of OpenPGP, and no key", "`gpg --verify FILE` checks it."),
+    form(Block("SSH SIGNATURE"), "a signature of OpenSSH, and no key", "`ssh-keygen -Y verify` checks it."),
+    form(Block("OpenVPN"), "a static key of OpenVPN", STAYS),
+    form(Block("TSS2"), "a key that is bound to a TPM", STAYS),
     form(Block("PGP PRIVATE KEY"), OPENPGP, GNUPG),
     form(Block("PGP PUBLIC KEY"), OPENPGP, "GnuPG keeps it."),
     form(Block("PGP MESSAGE"), "encrypted by OpenPGP", "`gpg --output new.pem --decrypt FILE` opens it."),
@@ -171,6 +185,11 @@ fn known(path: &Path, fits: impl Fn(&Sign) -> bool) -> Option<Failure> {
 
 /// The failure for a file of another form, if it is known. `text` is what it says, if it is a text.
 pub fn file(path: &Path, bytes: &[u8], text: &str) -> Option<Failure> {
+    let is_incomplete =
+        || serde_json::from_str::<serde::de::IgnoredAny>(text).is_err_and(|error| error.is_eof());
+    if text.starts_with(['{', '[']) && is_incomplete() {
+        return Some(truncated(path, "its JSON is incomplete"));
+    }
     known(path, |sign| match sign {
         Start(start) => bytes.starts_with(start),
         Like(is_like) => is_like(bytes),
@@ -181,6 +200,11 @@ pub fn file(path: &Path, bytes: &[u8], text: &str) -> Option<Failure> {
 
 /// The failure for a file that is nothing of all this.
 pub fn unknown(path: &Path, bytes: &[u8]) -> Failure {
+    if !bytes.trim_ascii().is_empty() && pem::BEGIN.as_bytes().starts_with(bytes.trim_ascii()) {
+        return truncated(path, "it ends within its first line");
+    } else if bytes.windows(pem::END.len()).any(|window| window == pem::END.as_bytes()) {
+        return truncated(path, "its PEM has no BEGIN line");
+    }
     let failure = damaged(path, "this is neither PEM nor DER");
     match matches!(bytes.len(), 16 | 24 | 32) || is_text(bytes) {
         true => failure.next(format!(
@@ -194,73 +218,25 @@ pub fn unknown(path: &Path, bytes: &[u8]) -> Failure {
 /// The failure for a PEM block that cannot be imported.
 pub fn block(path: &Path, tag: &str) -> Failure {
     let known = known(path, |sign| matches!(sign, Block(block) if tag.starts_with(block)));
-    known.unwrap_or_else(|| damaged(path, &format!("{tag:?} is nothing that can be imported")))
+    known.unwrap_or_else(|| damaged(path, &format!("it holds a PEM block {tag:?}, which is not supported")))
 }
 
 /// The failure for a text whose blocks are no PEM, such as OpenPGP's.
 pub fn blocks(path: &Path, text: &[u8]) -> Failure {
-    let text = String::from_utf8_lossy(text);
+    let text = pem::text(text).unwrap_or_default();
+    let text = String::from_utf8_lossy(&text);
+    if pem::is_truncated(&text) {
+        return truncated(path, "a PEM block has no END line");
+    }
     let known =
         known(path, |sign| matches!(sign, Block(block) if text.contains(&format!("-----BEGIN {block}"))));
-    known.unwrap_or_else(|| damaged(path, "its PEM is damaged or cut"))
+    known.unwrap_or_else(|| {
+        damaged(path, "its PEM is damaged: a line is missing, or has characters that are not base64")
+    })
 }
 
-/// The failure for DER that cannot be imported.
-pub fn der(path: &Path, der: &[u8]) -> Failure {
-    let is_pkcs7 = || Some(Reader::new(der).sequence()?.take_whole(OID)?.starts_with(PKCS7_OID));
-    match der {
-        _ if X509CertificationRequest::from_der(der).is_ok() => block(path, REQUEST),
-        _ if parse_x509_crl(der).is_ok() => block(path, REVOCATIONS),
-        _ if is_pkcs7() == Some(true) => block(path, PKCS7),
-        _ => damaged(path, "it is damaged, or DER of nothing that can be imported"),
-    }
-}
-
-/// The failure for a private key that is encrypted with OpenSSL's old methods (PBES1, DEK-Info) or an unknown one.
+/// The failure for a private key that is encrypted with a method that is not supported, such as PBES1.
 pub fn old_encryption(path: &Path, what: &str) -> Failure {
     let command = "openssl pkcs8 -topk8 -provider legacy -provider default -in";
     damaged(path, what).next(format!("`{command} {} -out new.pem` encrypts it anew.", quoted(path)))
-}
-
-/// The failure for a key that is sound, but of a kind that is not here; `None` if it is none of these.
-pub fn key(path: &Path, der: &[u8]) -> Option<Failure> {
-    /// id-dsa (RFC 3279).
-    const DSA_OID: &[u8] = &[0x06, 0x07, 0x2a, 0x86, 0x48, 0xce, 0x38, 0x04, 0x01];
-    const PARAMETERS: u8 = 0xa0;
-    let mut info = Reader::new(der).sequence()?;
-    let version = info.unsigned();
-    let (is_dsa, has_curve, inner) = match info.peek()? {
-        // PKCS#8, or a SubjectPublicKeyInfo, which has no version.
-        SEQUENCE => {
-            let mut algorithm = info.sequence()?;
-            let name = algorithm.take_whole(OID)?;
-            (name == DSA_OID, name == EC_OID && algorithm.peek() == Some(SEQUENCE), info.take(OCTET_STRING))
-        }
-        // SEC 1: its curve may have parameters instead of a name (§C.2).
-        OCTET_STRING => {
-            info.take(OCTET_STRING)?;
-            (false, Reader::new(info.take(PARAMETERS)?).peek() == Some(SEQUENCE), None)
-        }
-        _ => (false, false, Some(der)),
-    };
-    // RFC 8017 §A.1.2: such a key has version 1.
-    let has_more_primes = inner.is_some_and(|key| {
-        let mut key = Reader::new(key).sequence().unwrap_or(Reader::new(&[]));
-        key.unsigned().is_some_and(|version| version[..] == [1]) && key.peek() == Some(INTEGER)
-    });
-    if is_dsa {
-        return Some(block(path, DSA));
-    } else if has_more_primes {
-        let failure = damaged(path, "its RSA key has more than two primes");
-        return Some(failure.next("make a new key here: nothing converts such a one."));
-    }
-    let (what, public) = match version {
-        Some(_) => ("key", ""),
-        None => ("public key", "-pubin -pubout "),
-    };
-    let command = format!("openssl pkey {public}-in {} -ec_param_enc named_curve -out new.pem", quoted(path));
-    has_curve.then(|| {
-        damaged(path, &format!("its {what} has its curve written out instead of named"))
-            .next(format!("`{command}` names the curve."))
-    })
 }

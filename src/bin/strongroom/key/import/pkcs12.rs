@@ -1,11 +1,10 @@
 //! PKCS#12 (RFC 7292): safes of keys and certificates, with a MAC over all of them. `encryption` has what the password
 //! opens.
 
-use super::ber;
 use super::encryption::{Fault, Scheme, authenticate};
-use super::other_forms;
-use super::read::{self, IMPORTABLE, Item, Kind, damaged};
-use super::sound::{material, public_info};
+use super::read::{self, Item, Kind, damaged};
+use super::sound::{material, public_info, public_key};
+use super::{ber, diagnosis};
 use crate::output::{Failure, quoted};
 use cryptoki_sys::CKK_AES;
 use std::path::Path;
@@ -84,6 +83,13 @@ fn parts<'a>(der: &'a [u8]) -> Option<(&'a [u8], Option<Reader<'a>>)> {
     Some((content, if whole.is_empty() { None } else { Some(whole.sequence()?) }))
 }
 
+/// Whether the file is protected by a signature in place of a MAC (RFC 7292 §3.1).
+fn is_signed(der: &[u8]) -> Option<bool> {
+    let mut whole = Reader::new(der).sequence()?;
+    whole.take(INTEGER)?;
+    Some(whole.sequence()?.take(OID)? == const_oid::db::rfc5911::ID_SIGNED_DATA.as_bytes())
+}
+
 /// The bags in a safe: a ContentInfo, encrypted or not.
 fn safe(mut info: Reader<'_>, password: &[u8]) -> Result<Vec<Bag>, Refused> {
     let kind = there(info.take_whole(OID))?;
@@ -156,7 +162,7 @@ fn text(bytes: &[u8]) -> String {
 fn bags(path: &Path, der: &[u8], password: &[u8]) -> Result<Vec<Bag>, Failure> {
     let refused = |refused| {
         match refused {
-        Refused::Damaged => damaged(path, "this is no PKCS#12 file, or it is damaged").next(anew(path)),
+        Refused::Damaged => damaged(path, "its PKCS#12 structure is damaged").next(anew(path)),
         Refused::Protected(fault) => fault.of(path, || {
             damaged(path, "it is protected in a way that is not supported")
                 .because("supported: PBES2 (AES, triple DES), and PKCS#12's own triple DES and RC2; MACs by SHA-1 or SHA-2")
@@ -164,7 +170,10 @@ fn bags(path: &Path, der: &[u8], password: &[u8]) -> Result<Vec<Bag>, Failure> {
         }),
     }
     };
-    let (content, mac) = there(parts(der)).map_err(refused)?;
+    let (content, mac) = parts(der).ok_or_else(|| match is_signed(der) {
+        Some(true) => refused(Fault::Unsupported.into()),
+        _ => refused(Refused::Damaged),
+    })?;
     // Without a MAC anybody could have changed the file, so nothing in it is used.
     let mac = mac.ok_or_else(|| damaged(path, "it has no MAC").next(anew(path)))?;
     let read = || -> Result<_, Refused> {
@@ -195,14 +204,15 @@ fn secret(path: &Path, info: &[u8]) -> Result<Kind, Failure> {
 
 /// Checks that the certificate which the file assigns to a key has the same public key.
 fn belongs(path: &Path, key: &Bag, bags: &[Bag]) -> Result<(), Failure> {
-    // `read::private` refuses a key that cannot be read, and `material` a weak one.
+    // `read::private` refuses a key that cannot be read, and `material` an invalid one.
     let (Some(id), Ok(private)) = (&key.key_id, pkcs8::decode(&key.value)) else { return Ok(()) };
     let info =
         public_info(&material(&private).map_err(|failure| failure.about(&path.display().to_string()))?);
     for bag in bags.iter().filter(|bag| bag.kind == CERTIFICATE && bag.key_id.as_ref() == Some(id)) {
         let certificate = x509_parser::parse_x509_certificate(&bag.value);
-        let said = certificate.as_ref().map(|(_, certificate)| certificate.public_key().raw);
-        if Ok(&info[..]) != said {
+        let named =
+            certificate.ok().and_then(|(_, certificate)| public_key(certificate.public_key().raw).ok());
+        if named.is_none_or(|named| named.info != info) {
             return Err(damaged(path, "the certificate that it names for its key is of another key"));
         }
     }
@@ -216,12 +226,7 @@ pub fn items(path: &Path, file: &[u8], password: &Secret) -> Result<Vec<Item>, F
         let kind = match &bag.kind[..] {
             KEY | ENCRYPTED_KEY => {
                 belongs(path, bag, &bags)?;
-                read::private(&bag.value).ok_or_else(|| {
-                    let unsound = || {
-                        damaged(path, "its key is not sound, or of a kind that is not here").next(IMPORTABLE)
-                    };
-                    other_forms::key(path, &bag.value).unwrap_or_else(unsound)
-                })?
+                read::private(&bag.value).ok_or_else(|| diagnosis::explain(path, &bag.value, Some("key")))?
             }
             CERTIFICATE => Kind::Certificate(bag.value.to_vec()),
             SECRET => secret(path, &bag.value)?,

@@ -2,7 +2,8 @@
 //! is damaged, nothing in it is imported.
 
 use super::encryption::Scheme;
-use super::{ber, jwk, other_forms, pkcs12, ssh};
+use super::sound::pss_public;
+use super::{ber, diagnosis, jwk, legacy_pem, other_forms, pkcs12, ssh};
 use crate::identity;
 use crate::output::Failure;
 use crate::parameters::hex;
@@ -21,9 +22,9 @@ use strongroom::crypto::pkcs8::{self, PrivateKey};
 const LARGEST: u64 = 4 << 20;
 
 /// id-RSASSA-PSS (RFC 4055).
-const PSS_OID: &[u8] = &[0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, 0x0a];
+pub const PSS_OID: &[u8] = &[0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, 0x0a];
 /// PKCS#7's identifiers (RFC 5652), without the last number.
-pub const PKCS7_OID: &[u8] = &[0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x07];
+const PKCS7_OID: &[u8] = &[0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x07];
 const SIGNED_DATA: &[u8] = &[2];
 
 /// The private keys that can be imported.
@@ -135,8 +136,9 @@ pub fn damaged(path: &Path, what: &str) -> Failure {
 }
 
 pub fn wrong_password(path: &Path) -> Failure {
-    damaged(path, "the password is wrong, or the file is damaged")
-        .next("type it again, or give it by --key-password-file.")
+    damaged(path, "the password is wrong").next(
+        "type it again, or give it by --key-password-file. If it is the right one, the file was altered.",
+    )
 }
 
 /// Reads a whole file. Refuses one that is empty, or larger than any file of keys.
@@ -191,7 +193,9 @@ pub fn secret(path: &Path, encoding: Option<Encoding>) -> Result<Secret, Failure
 /// The keys and certificates in a file of any form that can be read; the content decides which form it is.
 pub fn keys(path: &Path, passwords: &mut Passwords<'_>) -> Result<Vec<Item>, Failure> {
     let bytes = file(path)?;
-    let items = if pem::text(&bytes).is_some() {
+    // No text begins with a long or indefinite length. PEM inside such a file is the content of a signed message.
+    let is_binary = matches!(bytes[..], [SEQUENCE, 0x80..=0x84, ..]);
+    let items = if !is_binary && pem::text(&bytes).is_some() {
         of_pem(path, &bytes, passwords)?
     } else if is_der(&bytes) {
         of_der(path, &bytes, passwords)?
@@ -206,7 +210,13 @@ pub fn keys(path: &Path, passwords: &mut Passwords<'_>) -> Result<Vec<Item>, Fai
 
 /// Whether a file is DER. A text may begin with the same byte, the digit 0, but has no byte as low as the tag of an OID.
 fn is_der(bytes: &[u8]) -> bool {
-    bytes.first() == Some(&SEQUENCE) && bytes.iter().any(|byte| *byte <= OID)
+    match bytes {
+        [SEQUENCE] | [SEQUENCE, 0x80..=0x84, ..] => true,
+        [SEQUENCE, rest @ ..] => rest.iter().any(|byte| *byte <= OID),
+        // The name of a curve, as `openssl ecparam` writes it.
+        [OID, length @ ..=10, name @ ..] => name.len() == usize::from(*length),
+        _ => false,
+    }
 }
 
 fn unnamed(kind: Kind) -> Vec<Item> {
@@ -214,50 +224,53 @@ fn unnamed(kind: Kind) -> Vec<Item> {
 }
 
 fn of_pem(path: &Path, bytes: &[u8], passwords: &mut Passwords<'_>) -> Result<Vec<Item>, Failure> {
+    let blocks = pem::blocks(bytes).ok_or_else(|| other_forms::blocks(path, bytes))?;
     let mut items = Vec::new();
-    for block in pem::blocks(bytes).ok_or_else(|| other_forms::blocks(path, bytes))? {
-        if block.headers().get("DEK-Info").is_some() {
-            let what = "it is encrypted in the old way of OpenSSL (DEK-Info)";
-            return Err(other_forms::old_encryption(path, what));
-        }
-        items.extend(of_block(path, block.tag(), block.contents(), passwords)?);
+    // `openssl ecparam -genkey` writes the curve's name before the key, which has it as well.
+    for block in blocks.iter().filter(|block| block.tag() != other_forms::EC_PARAMETERS || blocks.len() == 1)
+    {
+        let der = match block.headers().get("DEK-Info") {
+            Some(header) if block.tag() != other_forms::DSA => {
+                legacy_pem::decrypt(path, header, block.contents(), passwords)?
+            }
+            _ => Secret::from(block.contents()),
+        };
+        items.extend(of_block(path, block.tag(), &der, passwords)?);
     }
     Ok(items)
 }
 
 fn of_block(path: &Path, tag: &str, der: &[u8], passwords: &mut Passwords<'_>) -> Result<Vec<Item>, Failure> {
-    let advice = other_forms::key(path, der);
-    let kind = match tag {
-        "PRIVATE KEY" => private(der),
-        "ENCRYPTED PRIVATE KEY" => Some(encrypted(path, der, passwords)?),
-        "RSA PRIVATE KEY" => pkcs8::decode_pkcs1(der).ok().map(Kind::Private),
-        "EC PRIVATE KEY" => pkcs8::decode_sec1(der).ok().map(Kind::Private),
-        "OPENSSH PRIVATE KEY" => Some(ssh::private(path, der, passwords)?),
-        "PUBLIC KEY" if advice.is_none() => pkcs8::public_bits(der).map(|_| Kind::Public(der.to_vec())),
-        "PUBLIC KEY" => None,
-        "RSA PUBLIC KEY" => pkcs1_public(der),
-        "CERTIFICATE" | "X509 CERTIFICATE" => Some(Kind::Certificate(der.to_vec())),
+    let items = match tag {
+        // Programs mix these labels up, so the content decides.
+        "PRIVATE KEY" | "RSA PRIVATE KEY" | "EC PRIVATE KEY" => any_private(der).map(unnamed),
+        "PUBLIC KEY" | "RSA PUBLIC KEY" => public(der).or_else(|| pkcs1_public(der)).map(unnamed),
+        "ENCRYPTED PRIVATE KEY" => Some(unnamed(encrypted(path, der, passwords)?)),
+        "OPENSSH PRIVATE KEY" => Some(unnamed(ssh::private(path, der, passwords)?)),
+        // Some CAs deliver PKCS#7 under this label (RFC 7468 §8).
+        "CERTIFICATE" | "X509 CERTIFICATE" => certificate(der).map(unnamed).or_else(|| pkcs7(der)),
         // OpenSSL adds what it trusts the certificate for; only the certificate is read.
-        "TRUSTED CERTIFICATE" => {
-            Reader::new(der).take_whole(SEQUENCE).map(|certificate| Kind::Certificate(certificate.to_vec()))
-        }
-        "PKCS7" | "CMS" => return pkcs7(&ber::to_der(der)).ok_or_else(|| other_forms::block(path, "PKCS7")),
-        "PKCS12" => return pkcs12::items(path, der, &passwords.of(path)?),
-        // `openssl ecparam -genkey` writes the curve's name before the key, which has it as well.
-        "EC PARAMETERS" => return Ok(Vec::new()),
+        "TRUSTED CERTIFICATE" => Reader::new(der).take_whole(SEQUENCE).and_then(certificate).map(unnamed),
+        "PKCS7" | "CMS" | "PKCS #7 SIGNED DATA" => pkcs7(der),
+        "PKCS12" => return of_pkcs12(path, der, passwords),
         other => return Err(other_forms::block(path, other)),
     };
-    kind.map(unnamed).ok_or_else(|| advice.unwrap_or_else(|| no_key(path, tag)))
+    items.ok_or_else(|| diagnosis::explain(path, der, Some(tag)))
 }
 
-fn no_key(path: &Path, tag: &str) -> Failure {
-    damaged(
-        path,
-        &format!(
-            "its {tag} is damaged, its parts do not belong together, or it is of a kind that is not here"
-        ),
-    )
-    .next(IMPORTABLE)
+/// A private key in PKCS#8, PKCS#1 or SEC 1.
+fn any_private(der: &[u8]) -> Option<Kind> {
+    private(der)
+        .or_else(|| pkcs8::decode_pkcs1(der).or_else(|_| pkcs8::decode_sec1(der)).ok().map(Kind::Private))
+}
+
+/// A SubjectPublicKeyInfo of a supported algorithm.
+fn public(der: &[u8]) -> Option<Kind> {
+    (pkcs8::decode_public(der).is_some() || pss_public(der).is_some()).then(|| Kind::Public(der.to_vec()))
+}
+
+fn certificate(der: &[u8]) -> Option<Kind> {
+    matches!(x509_parser::parse_x509_certificate(der), Ok(([], _))).then(|| Kind::Certificate(der.to_vec()))
 }
 
 /// A PrivateKeyInfo. It may limit an RSA key to PSS signatures (RFC 4055 §1.2).
@@ -276,39 +289,48 @@ fn pkcs1_public(der: &[u8]) -> Option<Kind> {
     pkcs8::decode_pkcs1_public(der).map(|key| Kind::Public(pkcs8::rsa_public_info(&key)))
 }
 
-/// The certificates of a PKCS#7 file (RFC 5652 §5.1).
-fn pkcs7(der: &[u8]) -> Option<Vec<Item>> {
-    const CONTENT: u8 = 0xa0;
-    const SET: u8 = 0x31;
-    let mut whole = Reader::new(der).sequence()?;
-    if whole.take_whole(OID)?.strip_prefix(PKCS7_OID)? != SIGNED_DATA {
+/// An RSAPublicKey without a label. Diffie-Hellman parameters and ECDSA signatures are two numbers as well, so the
+/// second must look like an exponent: neither one of OpenSSL's generators (2, 3, 5) nor a long number.
+fn unlabelled_pkcs1_public(der: &[u8]) -> Option<Kind> {
+    const MAX_EXPONENT_LENGTH: usize = 8;
+    let exponent = pkcs8::decode_pkcs1_public(der)?.public_exponent;
+    let is_exponent = !matches!(exponent[..], [..=5]) && exponent.len() <= MAX_EXPONENT_LENGTH;
+    pkcs1_public(der).filter(|_| is_exponent)
+}
+
+/// The certificates of PKCS#7 signed data (RFC 5652 §5.1), in BER or DER. `None` if it has none.
+fn pkcs7(bytes: &[u8]) -> Option<Vec<Item>> {
+    const CERTIFICATES: u8 = 0xa0;
+    let [kind, content] = ber::split(bytes).ok()?.0.children()?[..] else { return None };
+    if kind.whole.strip_prefix(PKCS7_OID)? != SIGNED_DATA {
         return None;
     }
-    let mut signed = Reader::new(whole.take(CONTENT)?).sequence()?;
-    signed.unsigned()?;
-    signed.take(SET)?;
-    signed.take(SEQUENCE)?;
-    let mut certificates = Reader::new(signed.take(CONTENT)?);
-    let mut items = Vec::new();
-    while !certificates.is_empty() {
-        items.extend(unnamed(Kind::Certificate(certificates.take_whole(SEQUENCE)?.to_vec())));
+    let fields = content.children()?.first()?.children()?;
+    let [_version, _digests, _content, certificates, .., signers] = fields[..] else { return None };
+    if certificates.tag != CERTIFICATES || signers.tag != ber::SET {
+        return None;
     }
-    Some(items)
+    // The other choices are attribute certificates, which have no key.
+    let certificates = certificates.children()?.into_iter().filter(|choice| choice.tag == SEQUENCE);
+    certificates
+        .map(|found| Some(Item { kind: certificate(&ber::to_der(found.whole))?, name: None }))
+        .collect()
+}
+
+/// Certificates in DER, one after the other.
+fn certificate_chain(bytes: &[u8]) -> Option<Vec<Item>> {
+    ber::series(bytes)?
+        .iter()
+        .map(|found| Some(Item { kind: certificate(found.whole)?, name: None }))
+        .collect()
 }
 
 /// Tries to read DER as one kind of key or certificate.
 type Shape = fn(&[u8]) -> Option<Kind>;
 
-fn of_der(path: &Path, der: &[u8], passwords: &mut Passwords<'_>) -> Result<Vec<Item>, Failure> {
-    let der = &ber::to_der(der)[..];
-    let shapes: [Shape; 6] = [
-        private,
-        |der| pkcs8::decode_public(der).map(|_| Kind::Public(der.to_vec())),
-        |der| pkcs8::decode_pkcs1(der).ok().map(Kind::Private),
-        |der| pkcs8::decode_sec1(der).ok().map(Kind::Private),
-        pkcs1_public,
-        |der| x509_parser::parse_x509_certificate(der).ok().map(|_| Kind::Certificate(der.to_vec())),
-    ];
+fn of_der(path: &Path, bytes: &[u8], passwords: &mut Passwords<'_>) -> Result<Vec<Item>, Failure> {
+    let der = &ber::to_der(bytes)[..];
+    let shapes: [Shape; 4] = [any_private, public, unlabelled_pkcs1_public, certificate];
     if let Some(kind) = shapes.iter().find_map(|shape| shape(der)) {
         return Ok(unnamed(kind));
     }
@@ -316,9 +338,21 @@ fn of_der(path: &Path, der: &[u8], passwords: &mut Passwords<'_>) -> Result<Vec<
         return Ok(unnamed(encrypted(path, der, passwords)?));
     }
     if pkcs12::is_one(der) {
-        return pkcs12::items(path, der, &passwords.of(path)?);
+        return of_pkcs12(path, der, passwords);
     }
-    pkcs7(der).ok_or_else(|| other_forms::key(path, der).unwrap_or_else(|| other_forms::der(path, der)))
+    pkcs7(bytes).or_else(|| certificate_chain(bytes)).ok_or_else(|| diagnosis::explain(path, bytes, None))
+}
+
+fn of_pkcs12(path: &Path, bytes: &[u8], passwords: &mut Passwords<'_>) -> Result<Vec<Item>, Failure> {
+    diagnosis::check_complete(path, bytes)?;
+    if !pkcs12::is_one(&ber::to_der(bytes)) {
+        return Err(not_pkcs12(path));
+    }
+    pkcs12::items(path, bytes, &passwords.of(path)?)
+}
+
+fn not_pkcs12(path: &Path) -> Failure {
+    damaged(path, "this is no PKCS#12 file").next("`strongroom key import FILE` finds out what a file is.")
 }
 
 /// Reads JSON Web Keys, the keys of SSH programs, and base64 of DER without the first and last line of PEM.
@@ -343,6 +377,10 @@ fn of_text(path: &Path, bytes: &[u8], passwords: &mut Passwords<'_>) -> Result<V
     let packed = Secret::from(text.split_whitespace().collect::<String>().into_bytes());
     match STANDARD.decode(&packed[..]).map(Secret::from) {
         Ok(der) if der.first() == Some(&SEQUENCE) => of_der(path, &der, passwords),
+        // Every SEQUENCE of more than 127 bytes begins so.
+        Err(_) if packed.starts_with(b"MI") && packed.len() % 4 != 0 && is_text(bytes) => {
+            Err(diagnosis::truncated(path, "its base64 is incomplete"))
+        }
         _ => Err(other_forms::unknown(path, bytes)),
     }
 }
@@ -356,21 +394,27 @@ pub fn encrypted_parts(der: &[u8]) -> Option<(&[u8], &[u8])> {
 }
 
 fn encrypted(path: &Path, der: &[u8], passwords: &mut Passwords<'_>) -> Result<Kind, Failure> {
-    let modern = || {
-        other_forms::old_encryption(path, "it is damaged, or encrypted in a way that is not supported")
-            .because("supported: PBES2 with PBKDF2 or scrypt, and AES or triple DES")
+    let (scheme, ciphertext) =
+        encrypted_parts(der).ok_or_else(|| diagnosis::explain(path, der, Some("ENCRYPTED PRIVATE KEY")))?;
+    let unsupported = || match diagnosis::algorithm_name(scheme) {
+        Some(name) => other_forms::old_encryption(
+            path,
+            &format!("it is encrypted in a way that is not supported: {name}"),
+        )
+        .because("supported: PBES2 with PBKDF2 or scrypt, and AES or triple DES"),
+        None => diagnosis::explain(path, der, None),
     };
-    let (scheme, ciphertext) = encrypted_parts(der).ok_or_else(modern)?;
-    let scheme = Scheme::read(scheme).map_err(|fault| fault.of(path, modern))?;
-    let opened = scheme.open(ciphertext, &passwords.of(path)?).map_err(|fault| fault.of(path, modern))?;
-    private(&opened).ok_or_else(|| other_forms::key(path, &opened).unwrap_or_else(|| wrong_password(path)))
+    let scheme = Scheme::read(scheme).map_err(|fault| fault.of(path, unsupported))?;
+    let opened =
+        scheme.open(ciphertext, &passwords.of(path)?).map_err(|fault| fault.of(path, unsupported))?;
+    private(&opened).ok_or_else(|| match ber::is_well_formed(&opened) {
+        true => diagnosis::explain(path, &opened, Some("key")),
+        false => wrong_password(path),
+    })
 }
 
 /// The keys and certificates in a PKCS#12 file.
 pub fn container(path: &Path, passwords: &mut Passwords<'_>) -> Result<Vec<Item>, Failure> {
     let bytes = file(path)?;
-    if bytes.first() != Some(&SEQUENCE) {
-        return Err(damaged(path, "this is no PKCS#12 file"));
-    }
-    pkcs12::items(path, &bytes, &passwords.of(path)?)
+    if is_der(&bytes) { of_pkcs12(path, &bytes, passwords) } else { Err(not_pkcs12(path)) }
 }

@@ -1,13 +1,14 @@
-//! Checks whether a key is sound: its parts belong together, its point is on its curve, its exponents are not weak.
-//! Also derives the key identifier, the search term and a name from the public half.
+//! Checks whether a key is sound: its parts belong together, its point is on its curve. Whether a weak RSA key
+//! may be imported is for the token to decide (`weak_rsa_keys`). Also derives the key identifier, the search term and a name from the public half.
 
+use super::read::PSS_OID;
 use crate::key::attributes::Assignment;
 use crate::key::describe::{curve_name, ml_dsa_name, ml_kem_name, slh_dsa_name};
 use crate::output::Failure;
 use cryptoki_sys::*;
-use strongroom::crypto::der::{OCTET_STRING, element};
+use strongroom::crypto::der::{OCTET_STRING, OID, Reader, element};
 use strongroom::crypto::pkcs8::{self, PrivateKey, PublicKey};
-use strongroom::crypto::{Edwards, Hash, Montgomery, ec, edwards, ml_dsa, ml_kem, slh_dsa};
+use strongroom::crypto::{Edwards, Hash, Montgomery, RsaPublic, ec, edwards, ml_dsa, ml_kem, slh_dsa};
 use strongroom::mechanism::{self, Material, import};
 use strongroom::object::Value;
 
@@ -27,17 +28,13 @@ fn unsound(what: impl Into<String>) -> Failure {
     Failure::new(what).next("only sound keys are imported; ask the one who made it.")
 }
 
-/// Why an RSA key is invalid or too weak (FIPS 186-5 §A.1.1); `None` if it is neither.
-fn weak(bits: u64, exponent: &[u8]) -> Option<String> {
-    let large = exponent.len() > 3 || exponent >= &[1, 0, 1][..] && exponent.len() == 3;
+/// Why the token cannot use an RSA key, whatever its configuration; `None` if it can.
+fn invalid(bits: u64, exponent: &[u8]) -> Option<String> {
     match exponent.last() {
         _ if !(1024..=8192).contains(&bits) => {
             Some(format!("RSA keys have 1024 to 8192 bits, and this one has {bits}."))
         }
-        Some(last) if last & 1 == 1 && exponent != [1] && large => None,
-        Some(last) if last & 1 == 1 && exponent != [1] => {
-            Some("Its public exponent is weak: less than 65537.".into())
-        }
+        Some(last) if last & 1 == 1 && exponent != [1] => None,
         _ => Some("Its public exponent is 1 or even, and so of no RSA key.".into()),
     }
 }
@@ -46,15 +43,34 @@ fn bits(number: &[u8]) -> u64 {
     number.len() as u64 * 8 - number.first().map_or(0, |first| u64::from(first.leading_zeros()))
 }
 
-/// Reads and checks the public key in a SubjectPublicKeyInfo.
+/// The key in a SubjectPublicKeyInfo for RSA-PSS (RFC 4055 §1.2), with or without parameters.
+pub fn pss_public(info: &[u8]) -> Option<RsaPublic> {
+    let mut whole = Reader::new(info);
+    let algorithm = whole.sequence()?.sequence()?.take_whole(OID)?;
+    pkcs8::decode_pkcs1_public(pkcs8::public_bits(info)?).filter(|_| algorithm == PSS_OID && whole.is_empty())
+}
+
+/// As [`public_key`], for a key that is to be certified: its RSA exponent must not be weak (FIPS 186-5 §A.1.1).
 pub fn half(info: &[u8]) -> Result<Half, Failure> {
-    let unknown = || unsound("Its public key is damaged, or of a kind that is not here.");
+    let half = public_key(info)?;
+    match pkcs8::decode_public(&half.info) {
+        Some(PublicKey::Rsa(rsa)) if bits(&rsa.public_exponent) < 17 => {
+            Err(Failure::new("Its public exponent is weak: less than 65537.").next("ask for a new key."))
+        }
+        _ => Ok(half),
+    }
+}
+
+/// Reads and checks the public key in a SubjectPublicKeyInfo.
+pub fn public_key(info: &[u8]) -> Result<Half, Failure> {
+    let unknown = || unsound("Its public key is invalid, or its algorithm or curve is not supported.");
+    let key = pkcs8::decode_public(info).or_else(|| pss_public(info).map(PublicKey::Rsa));
     let bytes = |kind, bytes: &[u8]| (kind, Value::Bytes(bytes.to_vec()));
     let off = |_| unsound("The point of its public key is not on the curve.");
-    let (key_type, parts, term, info, said) = match pkcs8::decode_public(info).ok_or_else(unknown)? {
+    let (key_type, parts, term, info, said) = match key.ok_or_else(unknown)? {
         PublicKey::Rsa(rsa) => {
             let size = bits(&rsa.modulus);
-            if let Some(reason) = weak(size, &rsa.public_exponent) {
+            if let Some(reason) = invalid(size, &rsa.public_exponent) {
                 return Err(unsound(reason));
             }
             let term = bytes(CKA_MODULUS, &rsa.modulus);
@@ -136,14 +152,10 @@ fn key_type(key: &PrivateKey) -> u64 {
 
 /// The attributes of a private key, after its parts were checked against each other.
 pub fn material(key: &PrivateKey) -> Result<Material, Failure> {
-    if let PrivateKey::Rsa(parts) = key {
-        let size = bits(&parts.public.modulus);
-        if let Some(reason) = weak(size, &parts.public.public_exponent) {
-            return Err(unsound(reason));
-        }
-        if bits(&parts.private_exponent) <= size / 2 {
-            return Err(unsound("Its private exponent is weak: less than half as long as the modulus."));
-        }
+    if let PrivateKey::Rsa(parts) = key
+        && let Some(reason) = invalid(bits(&parts.public.modulus), &parts.public.public_exponent)
+    {
+        return Err(unsound(reason));
     }
     import::from_bytes(CKO_PRIVATE_KEY, key_type(key), &pkcs8::encode(key)?).map_err(|_| {
         unsound("Its parts do not belong together: a public key, prime or exponent is another key's.")

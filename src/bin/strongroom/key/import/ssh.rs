@@ -1,7 +1,10 @@
 //! Keys of OpenSSH and PuTTY, read by the crate ssh-key.
 
-use super::read::{IMPORTABLE, Kind, Passwords, damaged, wrong_password};
+use super::diagnosis::{truncated, unsupported_key};
+use super::read::{Kind, Passwords, damaged, wrong_password};
 use crate::output::Failure;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use ssh_key::private::KeypairData;
 use ssh_key::public::KeyData;
 use ssh_key::{EcdsaCurve, Mpint};
@@ -11,8 +14,7 @@ use strongroom::crypto::{Curve, Edwards, RsaPublic, Secret, rsa};
 
 /// The key in a block `BEGIN OPENSSH PRIVATE KEY`.
 pub fn private(path: &Path, bytes: &[u8], passwords: &mut Passwords<'_>) -> Result<Kind, Failure> {
-    let spoiled = || damaged(path, "its OpenSSH key is damaged, or encrypted in a way that is not supported");
-    let key = ssh_key::PrivateKey::from_bytes(bytes).map_err(|_| spoiled())?;
+    let key = ssh_key::PrivateKey::from_bytes(bytes).map_err(|_| unreadable_private(path, bytes))?;
     let key = match key.is_encrypted() {
         true => key.decrypt(&passwords.of(path)?[..]).map_err(|_| wrong_password(path))?,
         false => key,
@@ -20,11 +22,71 @@ pub fn private(path: &Path, bytes: &[u8], passwords: &mut Passwords<'_>) -> Resu
     pair(path, key.key_data())
 }
 
+/// Takes a string with its length from the beginning of `rest` (RFC 4251 §5). `None` if it is incomplete.
+fn take_string<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let (length, after) = rest.split_first_chunk()?;
+    let (string, after) = after.split_at_checked(u32::from_be_bytes(*length) as usize)?;
+    *rest = after;
+    Some(string)
+}
+
+/// Explains why a private key in OpenSSH's format (PROTOCOL.key) could not be parsed.
+fn unreadable_private(path: &Path, bytes: &[u8]) -> Failure {
+    let broken = || damaged(path, "its OpenSSH key is damaged");
+    let Some(mut rest) = bytes.strip_prefix(b"openssh-key-v1\0") else { return broken() };
+    let mut names = || {
+        let (cipher, _kdf, _options) =
+            (take_string(&mut rest)?, take_string(&mut rest)?, take_string(&mut rest)?);
+        // The number of keys is always 1.
+        rest = rest.get(4..)?;
+        let (mut public, _private) = (take_string(&mut rest)?, take_string(&mut rest)?);
+        Some([cipher, take_string(&mut public)?].map(String::from_utf8_lossy))
+    };
+    match names() {
+        None => truncated(path, "its OpenSSH key is incomplete"),
+        Some([_, algorithm]) if !is_supported(&algorithm) => other_kind(path, &algorithm),
+        Some([cipher, _]) if cipher.parse::<ssh_key::Cipher>().is_err() => {
+            damaged(path, &format!("it is encrypted with {cipher}, which is not supported"))
+                .next("`ssh-keygen -p -Z aes256-ctr -f FILE` encrypts it anew.")
+        }
+        Some(_) => broken(),
+    }
+}
+
+/// Explains why a line with a public key could not be parsed.
+fn unreadable_public(path: &Path, line: &str) -> Failure {
+    let mut words = line.split_whitespace();
+    let (algorithm, text) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
+    if !text.is_empty() && !is_supported(algorithm) {
+        return other_kind(path, algorithm);
+    }
+    let strings = if algorithm == "ssh-ed25519" { 2 } else { 3 };
+    let is_incomplete = |bytes: Vec<u8>| {
+        let mut rest = &bytes[..];
+        (0..strings).any(|_| take_string(&mut rest).is_none())
+    };
+    match !text.len().is_multiple_of(4) || STANDARD.decode(text).is_ok_and(is_incomplete) {
+        true => truncated(path, "the line with its SSH key is incomplete"),
+        false => damaged(path, "its key is damaged"),
+    }
+}
+
+fn is_supported(algorithm: &str) -> bool {
+    let curve = algorithm.strip_prefix("ecdsa-sha2-nistp");
+    matches!(algorithm, "ssh-rsa" | "ssh-ed25519") || matches!(curve, Some("256" | "384" | "521"))
+}
+
 /// The key in a file of PuTTY (`.ppk`).
 pub fn putty(path: &Path, text: &str, passwords: &mut Passwords<'_>) -> Result<Kind, Failure> {
+    // The last line has a MAC in hex: SHA-256 in version 3, and SHA-1 before.
+    let mac_length = if text.starts_with("PuTTY-User-Key-File-3") { 64 } else { 40 };
+    let mac = ["Private-MAC:", "Private-Hash:"].into_iter().find_map(|header| text.split_once(header));
+    if mac.is_none_or(|(_, mac)| mac.trim().len() < mac_length) {
+        return Err(truncated(path, "its PuTTY key does not end with a whole MAC"));
+    }
     let mut lines = text.lines().map(str::trim);
     let algorithm = lines.next().and_then(|line| Some(line.split_once(": ")?.1)).unwrap_or_default();
-    if !["ssh-rsa", "ssh-ed25519"].contains(&algorithm) && !algorithm.starts_with("ecdsa-") {
+    if !is_supported(algorithm) {
         return Err(other_kind(path, algorithm));
     }
     let is_encrypted = !lines.any(|line| line == "Encryption: none");
@@ -39,10 +101,13 @@ pub fn putty(path: &Path, text: &str, passwords: &mut Passwords<'_>) -> Result<K
 }
 
 fn other_kind(path: &Path, algorithm: &str) -> Failure {
-    let failure = damaged(path, &format!("it is a key for {algorithm}, a kind that is not here"));
+    let failure = match algorithm {
+        "ssh-dss" => unsupported_key(path, "a DSA key (ssh-dss)"),
+        other => unsupported_key(path, &format!("a key for {other}")),
+    };
     match algorithm.starts_with("sk-") {
         true => failure.next("the key itself is in a security key (FIDO), and stays there."),
-        false => failure.next(IMPORTABLE),
+        false => failure,
     }
 }
 
@@ -90,14 +155,17 @@ pub fn public(path: &Path, text: &str) -> Option<Result<Vec<Kind>, Failure>> {
     if lines.first()?.starts_with("---- BEGIN SSH2 PUBLIC KEY") {
         return Some(
             rfc_4716(&lines)
-                .ok_or_else(|| damaged(path, "its key is damaged"))
+                .ok_or_else(|| match text.contains("---- END") {
+                    true => damaged(path, "its key is damaged"),
+                    false => truncated(path, "its SSH key has no END line"),
+                })
                 .and_then(|key| info(path, &key).map(|kind| vec![kind])),
         );
     }
     let keys: Vec<_> = lines.into_iter().filter(|line| !line.is_empty() && !line.starts_with('#')).collect();
     let keys: Option<Vec<_>> = keys.into_iter().map(without_options).collect();
     let read = |line| {
-        let key = ssh_key::PublicKey::from_openssh(line).map_err(|_| damaged(path, "its key is damaged"))?;
+        let key = ssh_key::PublicKey::from_openssh(line).map_err(|_| unreadable_public(path, line))?;
         info(path, &key)
     };
     Some(keys.filter(|keys| !keys.is_empty())?.into_iter().map(read).collect())
@@ -120,7 +188,7 @@ fn rfc_4716(lines: &[&str]) -> Option<ssh_key::PublicKey> {
             text += line;
         }
     }
-    let bytes = base64::Engine::decode(&base64::engine::general_purpose::STANDARD, text).ok()?;
+    let bytes = STANDARD.decode(text).ok()?;
     ssh_key::PublicKey::from_bytes(&bytes).ok()
 }
 
