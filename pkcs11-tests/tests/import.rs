@@ -66,7 +66,7 @@ fn every_form_of_a_private_key() {
         .env("STRONGROOM_KEY_PASSWORD", "other")
         .output();
     let wrong = String::from_utf8(wrong.expect("strongroom").stderr).expect("text");
-    assert!(wrong.contains("the password is wrong, or the file is damaged"), "{wrong}");
+    assert!(wrong.contains("the password is wrong"), "{wrong}");
     assert!(!wrong.contains("other"));
 }
 
@@ -162,12 +162,12 @@ fn containers_that_are_refused() {
     refused("rc4.p12", "protected in a way that is not supported");
     make(&vault, "curve", "EC -pkeyopt ec_paramgen_curve:brainpoolP256t1");
     vault.openssl("pkcs12 -export -inkey curve.pem -nocerts -passout pass:secret -out curve.p12");
-    refused("curve.p12", "of a kind that is not here");
+    refused("curve.p12", "the curve brainpoolP256t1");
     vault.openssl(&format!("{export} -out good.p12"));
     let good = vault.read("good.p12");
     for length in (0..good.len()).step_by(97).chain([good.len() - 1]) {
         vault.write("cut.p12", &good[..length]);
-        refused("cut.p12", "nothing was imported");
+        refused("cut.p12", if length == 0 { "empty" } else { "it is truncated" });
     }
     for place in (0..good.len()).step_by(53) {
         let mut changed = good.clone();
@@ -176,7 +176,7 @@ fn containers_that_are_refused() {
         refused("changed.p12", "nothing was imported");
     }
     vault.write("more.p12", [&good[..], b"x"].concat());
-    refused("more.p12", "no PKCS#12 file, or it is damaged");
+    refused("more.p12", "1 more byte(s) follow");
     vault.said(&["key", "import", "pkcs12", "good.p12"]);
 }
 
@@ -207,9 +207,6 @@ fn keys_that_are_not_sound() {
     refused("off.der", "not on the curve");
     vault.write("off.key", replaced(&der("one"), &point("one"), &off));
     refused("off.key", "do not belong together");
-    make(&vault, "weak", "RSA -pkeyopt rsa_keygen_bits:2048 -pkeyopt rsa_keygen_pubexp:3");
-    refused("weak.pem", "public exponent is weak");
-    refused("weak.pub", "public exponent is weak");
     make(&vault, "small", "RSA -pkeyopt rsa_keygen_bits:768");
     refused("small.pem", "this one has 768");
     make(&vault, "rsa", "RSA -pkeyopt rsa_keygen_bits:2048");
@@ -219,9 +216,80 @@ fn keys_that_are_not_sound() {
     vault.write("parts.key", wrong);
     refused("parts.key", "do not belong together");
     make(&vault, "curve", "EC -pkeyopt ec_paramgen_curve:brainpoolP256t1");
-    refused("curve.pem", "of a kind that is not here");
+    refused("curve.pem", "the curve brainpoolP256t1");
     vault.openssl("genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256 -pkeyopt ec_param_enc:explicit -out explicit.pem");
     refused("explicit.pem", "its curve written out instead of named");
+}
+
+#[test]
+fn small_rsa_exponents_follow_the_tokens_option() {
+    let vault = Vault::new();
+    for (name, exponent) in [("e3", 3), ("e35", 35), ("e37", 37)] {
+        make(
+            &vault,
+            name,
+            &format!("RSA -pkeyopt rsa_keygen_bits:1024 -pkeyopt rsa_keygen_pubexp:{exponent}"),
+        );
+        let file = format!("{name}.pem");
+        vault.configure("");
+        let said = vault.refused(1, &["key", "import", &file]);
+        assert!(said.contains(&format!("{file}: Its RSA key is weak")), "{said}");
+        assert!(said.contains("set `weak_rsa_keys = true`"), "{said}");
+        vault.configure("allow = { weak_rsa_keys = true }");
+        vault.said(&["key", "import", &file]);
+        vault.signs(name, "sha256-rsa-pkcs", &format!("{name}.pub"));
+    }
+    // The token takes a weak public key that only verifies.
+    vault.configure("");
+    make(&vault, "old", "RSA -pkeyopt rsa_keygen_bits:1024 -pkeyopt rsa_keygen_pubexp:35");
+    let said = vault.refused(1, &["key", "import", "old.pub", "--attributes", "wrap=true"]);
+    assert!(said.contains("weak_rsa_keys"), "{said}");
+    vault.said(&["key", "import", "old.pub"]);
+}
+
+#[test]
+fn a_different_secret_key_with_the_same_label_is_not_there_already() {
+    let vault = Vault::new();
+    vault.write("one.bin", [1; 32]);
+    vault.write("other.bin", [2; 32]);
+    let import = |file, kind| {
+        ["key", "import", "secret", file, "--key-type", kind, "--label", "data", "--skip-existing"]
+    };
+    let outcome = |words: &[&str]| vault.json(words)["files"][0]["outcome"].clone();
+    assert_eq!(outcome(&import("one.bin", "aes")), "imported");
+    assert_eq!(outcome(&import("one.bin", "aes")), "there already");
+    for different in [import("other.bin", "aes"), import("one.bin", "generic-secret")] {
+        for words in [&different[..], &different[..8]] {
+            let said = vault.refused(1, words);
+            assert!(said.contains("A different key is called data"), "{said}");
+        }
+    }
+    assert_eq!(labels(&vault), ["data"]);
+    vault.said(&["key", "rotate", "data"]);
+    assert_eq!(outcome(&import("one.bin", "aes")), "there already", "as an earlier version");
+    // Programs tell keys of one label apart by their CKA_ID.
+    let with_id = [&import("other.bin", "aes")[..], &["--id", "02"]].concat();
+    assert_eq!([outcome(&with_id), outcome(&with_id)], ["imported", "there already"]);
+}
+
+#[test]
+fn a_file_is_reported_by_what_is_new_in_it() {
+    let vault = Vault::new();
+    for (name, days) in [("a", 30), ("b", 60)] {
+        make(&vault, name, EC);
+        vault.openssl(&format!(
+            "req -x509 -new -key {name}.pem -subj /CN={name} -days {days} -out {name}.crt"
+        ));
+    }
+    for (kind, label) in [("crt", "b"), ("pem", "both")] {
+        let (a, b, both) = (format!("a.{kind}"), format!("b.{kind}"), format!("both.{kind}"));
+        vault.said(&["key", "import", &a]);
+        vault.write(&both, [vault.read(&a), vault.read(&b)].concat());
+        let new = vault.json(&["key", "import", &both])["files"][0].clone();
+        let alone = vault.json(&["key", "import", &b, "--skip-existing"])["files"][0].clone();
+        assert_eq!(new["label"], label, "{new}");
+        assert_eq!((&new["key_id"], &new["valid_until"]), (&alone["key_id"], &alone["valid_until"]));
+    }
 }
 
 #[test]
@@ -238,23 +306,21 @@ fn files_that_are_no_keys() {
     refused("nowhere", "No such file");
     refused("strongroom.toml", "neither PEM nor DER");
     vault.write("rubbish", [0x30, 0x82, 0xff, 0xff, 1, 2, 3]);
-    refused("rubbish", "damaged");
+    refused("rubbish", "it is truncated");
     let pem = vault.read("ec.pem");
     for length in (1..pem.len() - 20).step_by(7) {
         vault.write("cut", &pem[..length]);
-        refused("cut", "nothing was imported");
+        refused("cut", "it is truncated");
     }
     assert!(
         vault.refused(2, &["key", "import", "pem", "ec.pem", "--attributes", "token=false"]).contains("gone")
     );
     // If the second block is cut, the first is not imported either.
     vault.write("half", [&pem[..], &pem[..pem.len() - 40]].concat());
-    refused("half", "damaged or cut");
+    refused("half", "it is truncated");
     let der = vault.openssl("pkcs8 -topk8 -nocrypt -in ec.pem -outform DER");
     vault.write("more", [&der[..], &[0]].concat());
     refused("more", "damaged");
-    vault.openssl("ec -in ec.pem -aes256 -passout pass:secret -out old.pem");
-    refused("old.pem", "in the old way of OpenSSL");
     let huge = std::fs::File::create(vault.path("huge")).expect("file");
     // Nobody could read a file of this size to its end.
     huge.set_len(1 << 43).expect("a sparse file");

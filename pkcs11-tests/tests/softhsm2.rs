@@ -96,6 +96,11 @@ fn keys_and_certificates_come_over() {
     new.pkcs11_tool("--keygen --key-type GENERIC:20 --label mac --id a5 --extractable --sensitive");
     let before = new.pkcs11_tool("--list-objects");
 
+    let (code, said) = new.import(&["--json", "--dry-run"]);
+    assert_eq!(code, Some(0), "{said}");
+    let planned = rows(&said);
+    assert!(vault.keys().is_empty() && vault.events("create").is_empty());
+
     let (code, said) = new.import(&["--json"]);
     assert_eq!(code, Some(0), "{said}");
     let expected = [
@@ -107,6 +112,7 @@ fn keys_and_certificates_come_over() {
         ["secret key plain", "imported", "plain", "a4"],
     ];
     assert_eq!(rows(&said), expected);
+    assert_eq!(planned, expected.map(|[object, _, label, id]| [object, "would be imported", label, id]));
     vault.signs("web", "sha256-rsa-pkcs", "web.pub");
     vault.signs("code", "ecdsa-sha256", "code.pub");
     let key: String = vault.read("aes").iter().map(|byte| format!("{byte:02x}")).collect();
@@ -122,11 +128,12 @@ fn keys_and_certificates_come_over() {
     vault.openssl("verify -CAfile ca.pem web.pem");
 
     let (keys, events) = (vault.keys(), vault.events("create").len());
-    let (code, said) = new.import(&["--json", "--skip-existing"]);
-    assert_eq!(code, Some(0), "{said}");
-    assert!(rows(&said).iter().all(|[_, outcome, ..]| outcome == "there already"), "{said}");
+    for words in [&["--json"][..], &["--json", "--skip-existing"], &["--json", "--dry-run"]] {
+        let (code, said) = new.import(words);
+        assert_eq!(code, Some(0), "{said}");
+        assert!(rows(&said).iter().all(|[_, outcome, ..]| outcome == "there already"), "{said}");
+    }
     assert_eq!((vault.keys(), vault.events("create").len()), (keys, events));
-    assert_eq!(new.import(&[]).0, Some(1), "what is there is told without --skip-existing");
     assert_eq!(new.pkcs11_tool("--list-objects").len(), before.len(), "the old token is as it was");
 }
 
@@ -147,6 +154,23 @@ fn what_may_not_leave_is_named() {
     assert_eq!(code, Some(1));
     assert!(said.contains("1 of 2 objects were not imported"), "{said}");
     assert!(said.contains("make a new key here in its place"), "{said}");
+}
+
+#[test]
+fn a_key_that_came_from_a_file_is_imported_from_that_file() {
+    let new = Move::new(&["old"]);
+    for (label, id, algorithm) in [("ec", "01", "EC -pkeyopt ec_paramgen_curve:P-256"), ("rsa", "02", "RSA")]
+    {
+        new.vault.openssl(&format!("genpkey -algorithm {algorithm} -out key.pem"));
+        let import = ["--import", "key.pem", "--token", "old", "--pin", "1234", "--label", label, "--id", id];
+        new.there("softhsm2-util", &import);
+        let (code, said) = new.import(&[]);
+        assert_eq!(code, Some(1), "{said}");
+        assert!(said.contains(&format!("`strongroom key import FILE --label {label} --id {id}`")), "{said}");
+        new.vault.said(&["key", "import", "key.pem", "--label", label, "--id", id]);
+        let (code, said) = new.import(&[]);
+        assert!(code == Some(0) && said.contains("there already"), "{said}");
+    }
 }
 
 #[test]

@@ -138,6 +138,7 @@ const EXTENSIONS: [&str; 13] =
     ["pem", "key", "der", "crt", "cer", "p12", "pfx", "p7b", "p7c", "p8", "ppk", "pub", "jwk"];
 
 const IMPORTED: &str = "imported";
+const WOULD_BE_IMPORTED: &str = "would be imported";
 const NOT_EXTRACTABLE: &str = "not extractable";
 
 #[derive(Default)]
@@ -153,10 +154,11 @@ struct Row {
 }
 
 impl Row {
-    fn of(source: &str, placed: Placed) -> Row {
+    fn of(source: &str, placed: Placed, is_dry_run: bool) -> Row {
+        let imported = if is_dry_run { WOULD_BE_IMPORTED } else { IMPORTED };
         Row {
             source: source.into(),
-            outcome: if placed.present { "there already" } else { IMPORTED },
+            outcome: if placed.present { "there already" } else { imported },
             label: placed.label,
             objects: placed.made,
             key_id: hex(&placed.id),
@@ -224,9 +226,6 @@ fn hopeless(error: Error) -> bool {
     )
 }
 
-/// Imports everything from one source into the token.
-type Place<'a> = dyn Fn(&Placing, &[Item], &str) -> Result<Placed, Refused> + 'a;
-
 /// Imports each file on its own, and reports on each.
 pub fn files(
     context: &mut Context,
@@ -237,7 +236,9 @@ pub fn files(
 ) -> Outcome {
     let paths = walked(paths, extensions)?;
     let files: Vec<_> = paths.iter().map(|path| (path.display().to_string(), path)).collect();
-    each(context, "file", &files, placing, |path, place| place(placing, &read(path)?, &read::stem(path)))
+    each(context, "file", &files, placing, false, |path, session| {
+        place::place(session, placing, &read(path)?, &read::stem(path))
+    })
 }
 
 /// Imports each named source on its own, and reports on each. `noun` says what a source is.
@@ -246,18 +247,17 @@ fn each<T>(
     noun: &str,
     sources: &[(String, T)],
     placing: &Placing,
-    mut import: impl FnMut(&T, &Place<'_>) -> Result<Placed, Refused>,
+    is_dry_run: bool,
+    mut import: impl FnMut(&T, &Session) -> Result<Placed, Refused>,
 ) -> Outcome {
     if sources.len() > 1 && (placing.label.is_some() || placing.id.is_some()) {
         return Err(Failure::usage(format!("--label and --id are for one {noun}.")));
     }
     let session = context.user_session()?;
-    let place =
-        |placing: &Placing, items: &[Item], fallback: &str| place::place(&session, placing, items, fallback);
     if let [(name, source)] = sources {
-        return match import(source, &place) {
+        return match import(source, &session) {
             Ok(placed) => {
-                let rows = vec![Row::of(name, placed)];
+                let rows = vec![Row::of(name, placed, is_dry_run)];
                 tell_namesakes(&session, &rows)?;
                 Ok(answer(noun, rows))
             }
@@ -274,8 +274,8 @@ fn each<T>(
         };
         rows.push(match stopped {
             true => Row { source: name.clone(), outcome: "not tried", ..Row::default() },
-            false => match import(source, &place) {
-                Ok(placed) => Row::of(name, placed),
+            false => match import(source, &session) {
+                Ok(placed) => Row::of(name, placed, is_dry_run),
                 Err(Refused::Source(failure)) => failed("failed", failure),
                 Err(Refused::NotExtractable(failure)) => failed(NOT_EXTRACTABLE, failure),
                 Err(Refused::Token(error)) => {
@@ -288,7 +288,7 @@ fn each<T>(
     }
     progress.end();
     tell_namesakes(&session, &rows)?;
-    summary(noun, rows, &reasons)
+    summary(noun, rows, &reasons, placing, is_dry_run)
 }
 
 fn answer(noun: &str, rows: Vec<Row>) -> Answer {
@@ -308,7 +308,7 @@ fn tell_namesakes(session: &Session, rows: &[Row]) -> Result<(), Failure> {
     labels.into_iter().try_for_each(|label| find::tell_namesakes(session, label))
 }
 
-fn summary(noun: &str, rows: Vec<Row>, reasons: &[String]) -> Outcome {
+fn summary(noun: &str, rows: Vec<Row>, reasons: &[String], placing: &Placing, is_dry_run: bool) -> Outcome {
     let all = rows.len();
     let mendable = rows.iter().filter(|row| matches!(row.outcome, "failed" | "not tried")).count();
     let failed = mendable + rows.iter().filter(|row| row.outcome == NOT_EXTRACTABLE).count();
@@ -317,11 +317,14 @@ fn summary(noun: &str, rows: Vec<Row>, reasons: &[String]) -> Outcome {
         return Ok(answer);
     }
     let next = match failed == all {
-        _ if mendable == 0 => "let programs use these where they are until new ones are here.",
+        _ if mendable == 0 => "let programs use these where they are until they, or new keys, are here.",
+        _ if is_dry_run => "mend that, and run it without --dry-run.",
         true => "mend that, and run it again.",
+        false if placing.skip_existing => "the others are in the token; mend these, and run it again.",
         false => "the others are in the token; mend these, and run it again with --skip-existing.",
     };
-    let failure = Failure::new(format!("{failed} of {all} {noun}s were not imported.")).next(next);
+    let verb = if is_dry_run { "would not be" } else { "were not" };
+    let failure = Failure::new(format!("{failed} of {all} {noun}s {verb} imported.")).next(next);
     Err(reasons.iter().fold(failure, Failure::because).showing(answer))
 }
 

@@ -3,19 +3,22 @@
 
 mod module;
 
-use super::each;
-use super::place::{Placing, Refused};
-use super::read::{IMPORTABLE, Item, Kind};
+use super::place::{self, Placed, Placing, Refused};
+use super::read::{Item, Kind};
+use super::{diagnosis, each};
 use crate::context::Context;
 use crate::identity::{ask, variable};
-use crate::output::{Failure, Outcome};
+use crate::key::describe::Seen;
+use crate::output::{Failure, Outcome, quoted};
 use crate::parameters::Bytes;
 use cryptoki_sys::*;
 use module::{Module, Refusal, Session};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use strongroom::audit::hex;
 use strongroom::crypto::{Secret, aes, pkcs8};
 use strongroom::ffi::MANUFACTURER;
+use strongroom::object::Value;
+use strongroom::service::command::Session as OwnSession;
 
 const VARIABLE: &str = "STRONGROOM_FROM_PIN";
 
@@ -29,6 +32,9 @@ pub struct Pkcs11 {
     /// The other token's label [default: the only token there].
     #[arg(long, value_name = "LABEL")]
     from_token: Option<String>,
+    /// Show what would be imported, and store nothing.
+    #[arg(long)]
+    dry_run: bool,
     #[command(flatten)]
     placing: Placing,
 }
@@ -82,7 +88,7 @@ fn log_in<'a>(module: &'a Module, (slot, label): &(CK_SLOT_ID, String)) -> Resul
 /// theirs.
 fn originals(session: &Session<'_>) -> Result<Vec<(String, Original)>, Failure> {
     let mut originals = Vec::new();
-    for (class, word) in CLASSES {
+    for (class, _) in CLASSES {
         for handle in session.find(class)? {
             let bytes =
                 |kind| Ok::<_, Failure>(session.attribute(handle, kind)?.unwrap_or_default().to_vec());
@@ -90,27 +96,72 @@ fn originals(session: &Session<'_>) -> Result<Vec<(String, Original)>, Failure> 
             if label.is_empty() {
                 label = hex(&id);
             }
-            originals.push((format!("{word} {label}"), Original { class, handle, label, id }));
+            let original = Original { class, handle, label, id };
+            originals.push((original.name(), original));
         }
     }
     Ok(originals)
 }
 
-fn stays(why: &str) -> Refused {
-    Refused::NotExtractable(Failure::new(why).next("make a new key here in its place."))
-}
-
 impl Original {
+    fn name(&self) -> String {
+        let word = CLASSES.iter().find(|(class, _)| *class == self.class).map_or("", |(_, word)| word);
+        format!("{word} {}", self.label)
+    }
+
+    /// The refusal for a key that cannot leave its token. A key that was not generated there came from a file.
+    fn stays(&self, session: &Session<'_>, why: &str) -> Refused {
+        let value = |kind| session.attribute(self.handle, kind).ok().flatten();
+        if value(CKA_LOCAL).is_none_or(|local| local[..] != [CK_FALSE]) {
+            return Refused::NotExtractable(Failure::new(why).next("make a new key here in its place."));
+        }
+        let source = match self.class {
+            CKO_PRIVATE_KEY => "FILE",
+            _ if value(CKA_KEY_TYPE).is_some_and(|kind| kind[..] == CKK_AES.to_ne_bytes()) => {
+                "secret FILE --key-type aes"
+            }
+            _ => "secret FILE --key-type generic-secret",
+        };
+        let label = quoted(Path::new(&self.label));
+        let id = if self.id.is_empty() { String::new() } else { format!(" --id {}", hex(&self.id)) };
+        Refused::NotExtractable(Failure::new(why).next(format!(
+            "it was imported into that token, so import its file: `strongroom key import {source} --label {label}{id}`."
+        )))
+    }
+
+    /// The attribute that identifies a private key: its modulus, or the point of the one public key with its CKA_ID.
+    fn public_part(&self, session: &Session<'_>) -> Option<(CK_ATTRIBUTE_TYPE, Value)> {
+        let value = |object, kind| session.attribute(object, kind).ok().flatten().map(|value| value.to_vec());
+        if let Some(modulus) = value(self.handle, CKA_MODULUS).filter(|modulus| !modulus.is_empty()) {
+            return Some((CKA_MODULUS, Value::Bytes(modulus)));
+        }
+        let mut halves = session.find(CKO_PUBLIC_KEY).ok()?;
+        halves.retain(|half| !self.id.is_empty() && value(*half, CKA_ID).as_ref() == Some(&self.id));
+        let [half] = halves[..] else { return None };
+        Some((CKA_EC_POINT, Value::Bytes(value(half, CKA_EC_POINT).filter(|point| !point.is_empty())?)))
+    }
+
+    /// The result for a private key that cannot leave its token, if it has been imported here from its file.
+    fn imported_from_file(&self, session: &Session<'_>, own: &OwnSession) -> Option<Placed> {
+        if self.class != CKO_PRIVATE_KEY {
+            return None;
+        }
+        let terms = [(CKA_CLASS, Value::Ulong(CKO_PRIVATE_KEY)), self.public_part(session)?];
+        let key = Seen { session: own, key: own.find(terms).ok()?.pop()? };
+        let label = String::from_utf8_lossy(&key.bytes(CKA_LABEL)).into_owned();
+        Some(Placed { label, id: key.bytes(CKA_ID), present: true, ..Placed::default() })
+    }
+
     /// Gets the key wrapped, and unwraps it here: for a key whose value cannot be read.
     fn unwrapped(&self, session: &Session<'_>) -> Result<Secret, Refused> {
         let extractable = session.attribute(self.handle, CKA_EXTRACTABLE)?;
         if extractable.is_some_and(|value| value[..] == [CK_FALSE]) {
-            return Err(stays("It is not extractable: it never leaves that token."));
+            return Err(self.stays(session, "It is not extractable: it never leaves that token."));
         }
         let under = Secret::random(32)?;
         let wrapped = session.wrap(self.handle, &under).map_err(|refusal| match refusal.code {
             CKR_KEY_NOT_WRAPPABLE | CKR_KEY_UNEXTRACTABLE => {
-                stays("That token does not wrap it: no keys of its kind, or only under keys that are trusted there.")
+                self.stays(session, "That token does not wrap it: no keys of its kind, or only under keys that are trusted there.")
             }
             _ => refusal.into(),
         })?;
@@ -134,9 +185,13 @@ impl Original {
                 key.truncate(number(CKA_VALUE_LEN)?.map_or(key.len(), |length| length as usize));
                 Kind::Secret(number(CKA_KEY_TYPE)?.unwrap_or(CKK_GENERIC_SECRET), key)
             }
-            _ => Kind::Private(pkcs8::decode_wrapped(&self.unwrapped(session)?).map_err(|_| {
-                Failure::new("It is not sound, or of a kind that is not here.").next(IMPORTABLE)
-            })?),
+            _ => {
+                let bytes = self.unwrapped(session)?;
+                Kind::Private(pkcs8::decode_wrapped(&bytes).map_err(|_| {
+                    let unpadded = super::ber::split(&bytes).map_or(&bytes[..], |(key, _)| key.whole);
+                    diagnosis::explain(Path::new(&self.name()), unpadded, Some("key"))
+                })?)
+            }
         })
     }
 }
@@ -158,11 +213,21 @@ impl Pkcs11 {
             return Err(Failure::new(format!("The token {} holds no key and no certificate.", token.1))
                 .next("name another with --from-token, if there is one."));
         }
-        each(context, "object", &originals, &self.placing, |original, place| {
-            let own = Some(Bytes(original.id.clone())).filter(|Bytes(id)| !id.is_empty());
-            let placing = Placing { id: self.placing.id.clone().or(own), ..self.placing.clone() };
-            let item = Item { kind: original.kind(&session)?, name: Some(original.label.clone()) };
-            place(&placing, &[item], &token.1)
+        // A migration takes several runs, so what an earlier run imported is no error.
+        let placing = Placing { skip_existing: true, ..self.placing.clone() };
+        let import = if self.dry_run { place::preview } else { place::place };
+        each(context, "object", &originals, &placing, self.dry_run, |original, own| {
+            let id = Some(Bytes(original.id.clone())).filter(|Bytes(id)| !id.is_empty());
+            let placing = Placing { id: placing.id.clone().or(id), ..placing.clone() };
+            match original.kind(&session) {
+                Ok(kind) => {
+                    import(own, &placing, &[Item { kind, name: Some(original.label.clone()) }], &token.1)
+                }
+                Err(refused @ Refused::NotExtractable(_)) => {
+                    original.imported_from_file(&session, own).ok_or(refused)
+                }
+                Err(refused) => Err(refused),
+            }
         })
     }
 }

@@ -2,21 +2,24 @@
 //! together or not at all.
 
 mod renewal;
+mod secret;
 
 use super::read::{Item, Kind};
-use super::sound::{Half, half, material, public_info};
+use super::sound::{Half, material, pss_public, public_info, public_key};
+use crate::ignored;
 use crate::key::attributes::{Assignment, assignment};
 use crate::key::describe::Seen;
 use crate::key::find::text;
 use crate::key::generate::template;
-use crate::output::Failure;
+use crate::output::{Failure, notice, reasons};
 use crate::parameters::{Bytes, hex};
 use cryptoki_sys::*;
 use renewal::{FinishedRotation, Renewal};
+use strongroom::config::Switch;
+use strongroom::crypto::Hash;
 use strongroom::crypto::pkcs8::PrivateKey;
-use strongroom::crypto::{Hash, Secret};
 use strongroom::error::Error;
-use strongroom::mechanism::{self, Mechanism, import};
+use strongroom::mechanism::{self, Mechanism};
 use strongroom::object::{Template, Value};
 use strongroom::service::command::Session;
 use strongroom::token::Handle;
@@ -104,8 +107,25 @@ struct Placer<'a> {
     beside: Vec<String>,
     /// Label and id of the first object.
     first: Option<(String, Vec<u8>)>,
+    /// The object to report: the first new key; or, unless a key was there before, the first new object.
+    reported: Option<Reported>,
     /// The plan for each certificate.
     renewals: Vec<Renewal>,
+    /// Labels of the certificates to store.
+    new_certificates: Vec<String>,
+    /// Labels of the certificates that the token has already.
+    known_certificates: Vec<String>,
+    /// Stored certificates that need the CKA_ID of their key.
+    joins: Vec<(Handle, Vec<u8>)>,
+    notes: Vec<String>,
+}
+
+/// The object that stands for its source in the result.
+struct Reported {
+    label: String,
+    id: Vec<u8>,
+    /// The validity of a certificate.
+    dates: Option<[String; 2]>,
 }
 
 /// The template for the token's objects of a class with these attributes.
@@ -126,7 +146,29 @@ impl<'a> Placer<'a> {
         let (new, absent, made, done) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
         let (present, beside) = (Vec::new(), Vec::new());
         let (first, renewals) = (None, Vec::new());
-        Placer { session, placing, fallback, new, absent, made, done, present, beside, first, renewals }
+        let (reported, notes) = (None, Vec::new());
+        Placer {
+            session,
+            placing,
+            fallback,
+            new,
+            absent,
+            made,
+            done,
+            present,
+            beside,
+            first,
+            reported,
+            renewals,
+            notes,
+            joins: Vec::new(),
+            new_certificates: Vec::new(),
+            known_certificates: Vec::new(),
+        }
+    }
+
+    fn report(&mut self, label: &str, id: &[u8], dates: Option<[String; 2]>) {
+        self.reported.get_or_insert_with(|| Reported { label: label.into(), id: id.to_vec(), dates });
     }
 
     /// The label of an object of the token with these attributes. If there is none, none may come before this import
@@ -192,7 +234,7 @@ impl<'a> Placer<'a> {
         restricted: &[Assignment],
     ) -> Result<(), Failure> {
         let material = material(key)?;
-        let half = half(&public_info(&material))?;
+        let half = public_key(&public_info(&material))?;
         if self.done.iter().any(|(info, ..)| *info == half.info) {
             return Ok(());
         }
@@ -210,6 +252,7 @@ impl<'a> Placer<'a> {
                 let base = [&base[..], &material, restricted].concat();
                 self.new.push(template(base, &self.placing.attributes, &self.placing.share_with));
                 self.made.push(format!("private {}", half.said));
+                self.report(&label, &id, None);
             }
         }
         self.first.get_or_insert((label.clone(), id.clone()));
@@ -226,6 +269,9 @@ impl<'a> Placer<'a> {
                 let base = [Self::base(CKO_PUBLIC_KEY, half.key_type, &label, &id), half.parts].concat();
                 self.new.push(template(base, said, &[]));
                 self.made.push(format!("public {}", half.said));
+                if self.present.is_empty() {
+                    self.report(&label, &id, None);
+                }
             }
         }
         self.first.get_or_insert((label.clone(), id.clone()));
@@ -233,32 +279,12 @@ impl<'a> Placer<'a> {
         Ok(())
     }
 
-    fn secret(&mut self, kind: u64, value: &Secret, name: Option<&String>) -> Result<(), Failure> {
-        let material = import::from_bytes(CKO_SECRET_KEY, kind, value).map_err(|_| {
-            Failure::new(format!("No key of that type has {} bytes.", value.len()))
-                .next("an AES key has 16, 24 or 32; a file of hex digits needs --encoding hex.")
-        })?;
-        let label = self.label(name);
-        let public: Vec<_> = material.iter().filter(|(kind, _)| *kind != CKA_VALUE).cloned().collect();
-        let same = [public, vec![text(CKA_LABEL, &label)]].concat();
-        let id = self.placing.id.as_ref().map(|Bytes(id)| id.clone()).unwrap_or_default();
-        match self.there(CKO_SECRET_KEY, &same)? {
-            Some(there) => self.present.push(there),
-            None => {
-                let base = [Self::base(CKO_SECRET_KEY, kind, &label, &id), material].concat();
-                self.new.push(template(base, &self.placing.attributes, &self.placing.share_with));
-                self.made.push(format!("secret {} bits", value.len() * 8));
-            }
-        }
-        self.first.get_or_insert((label, id));
-        Ok(())
-    }
-
-    /// Gives a certificate that is there already the CKA_ID of its key: another program may have given it another one.
-    fn join_key(&self, terms: &[Assignment], id: &[u8]) -> Result<(), Failure> {
+    /// Plans to give a certificate that is there already the CKA_ID of its key: another program may have given it
+    /// another one.
+    fn join_key(&mut self, terms: &[Assignment], id: &[u8]) -> Result<(), Failure> {
         for there in stored(self.session, CKO_CERTIFICATE, terms)? {
             if (Seen { session: self.session, key: there }).bytes(CKA_ID) != id {
-                self.session.modify(there, [(CKA_ID, Value::Bytes(id.to_vec()))])?;
+                self.joins.push((there, id.to_vec()));
             }
         }
         Ok(())
@@ -272,7 +298,7 @@ impl<'a> Placer<'a> {
             return Err(broken());
         }
         let info = certificate.public_key();
-        let half = half(info.raw).ok();
+        let half = public_key(info.raw).ok();
         let own =
             half.as_ref().and_then(|half| self.done.iter().find(|(info, ..)| *info == half.info)).cloned();
         let common = certificate.subject().iter_common_name().next().and_then(|name| name.as_str().ok());
@@ -299,6 +325,7 @@ impl<'a> Placer<'a> {
         ];
         let value = &terms[1];
         if let Some(there) = self.there(CKO_CERTIFICATE, &terms)? {
+            self.known_certificates.push(there.clone());
             self.beside.push(there);
             self.join_key(&terms, &id)?;
             self.renewals.push(renewal);
@@ -313,6 +340,10 @@ impl<'a> Placer<'a> {
                 value.clone(),
             ]);
             self.made.push("certificate".into());
+            self.new_certificates.push(label.clone());
+            if self.present.is_empty() {
+                self.report(&label, &id, Some(renewal.dates.clone()));
+            }
             self.renewals.push(renewal);
         }
         self.first.get_or_insert((label, id));
@@ -325,8 +356,130 @@ fn there_already(label: &str) -> Failure {
         .next("--skip-existing takes that for done; `strongroom key list` shows it.")
 }
 
-/// Makes objects of all that a file holds, or of nothing. Keys go first, because certificates take their label and
-/// id from them.
+/// Explains the token's refusal of a weak RSA key, which it reports as a reason that names the option.
+fn creation_failure(error: Error) -> Refused {
+    let (option, logged) = (Switch::WeakRsaKeys.name(), reasons());
+    let is_weak = logged.iter().any(|reason| reason.contains(option));
+    logged.into_iter().for_each(notice);
+    if !is_weak {
+        return error.into();
+    }
+    let next =
+        format!("make a new key; or set `{option} = true` in the token's [slot.allow], and import it again.");
+    Failure::new("Its RSA key is weak; nothing was imported.").next(next).into()
+}
+
+fn listed(labels: &[String]) -> String {
+    const MAX_LISTED: usize = 10;
+    match labels.split_at_checked(MAX_LISTED) {
+        Some((first, more @ [_, ..])) => format!("{} and {} more", first.join(", "), more.len()),
+        _ => labels.join(", "),
+    }
+}
+
+fn certificates(items: &[Item]) -> impl Iterator<Item = (&[u8], Option<&String>)> {
+    items.iter().filter_map(|item| match &item.kind {
+        Kind::Certificate(der) => Some((&der[..], item.name.as_ref())),
+        _ => None,
+    })
+}
+
+fn has_no_private_or_secret_key(items: &[Item]) -> bool {
+    items.iter().all(|item| matches!(item.kind, Kind::Public(_) | Kind::Certificate(_)))
+}
+
+impl Placer<'_> {
+    /// Decides what to make of the items, and changes nothing. Keys go first, because certificates take their label
+    /// and id from them.
+    fn plan(&mut self, items: &[Item]) -> Result<(), Failure> {
+        let pss_only = [(CKA_ALLOWED_MECHANISMS, pss())];
+        for item in items {
+            match &item.kind {
+                Kind::Private(key) => self.private(key, item.name.as_ref(), &[])?,
+                Kind::PssPrivate(key) => self.private(key, item.name.as_ref(), &pss_only)?,
+                Kind::Secret(kind, value) => self.secret(*kind, value, item.name.as_ref())?,
+                _ => {}
+            }
+        }
+        let attributes = if has_no_private_or_secret_key(items) { &self.placing.attributes[..] } else { &[] };
+        for item in items {
+            if let Kind::Public(info) = &item.kind {
+                let mut half = public_key(info)?;
+                if pss_public(info).is_some() {
+                    half.parts.extend(pss_only.clone());
+                }
+                let (id, label) = (self.id(&half)?, self.label(item.name.as_ref()));
+                self.public(half, label, id, attributes)?;
+            }
+        }
+        let file: Vec<_> = certificates(items).map(|(der, _)| der).collect();
+        certificates(items).try_for_each(|(der, name)| self.certificate(der, name, &file))?;
+        let has = |class: &str| self.made.iter().any(|object| object.starts_with(class));
+        let has_key = has("private") || has("secret");
+        let has_lone_public_key = has("public") && has_no_private_or_secret_key(items);
+        ignored::unless(has_key, "--share-with", "no private or secret key was imported");
+        ignored::unless(
+            has_key || has_lone_public_key,
+            "--attributes",
+            "no key was imported that it applies to",
+        );
+        Ok(())
+    }
+
+    /// The result of carrying out the plan. Fails if all is there already, unless that is allowed.
+    fn result(&self) -> Result<Placed, Failure> {
+        let reported = self.reported.as_ref();
+        let named = reported.map(|reported| (reported.label.clone(), reported.id.clone()));
+        let (label, id) = named.or_else(|| self.first.clone()).unwrap_or_default();
+        let dates = reported.and_then(|reported| reported.dates.clone());
+        let dates = dates.or_else(|| self.renewals.first().map(|renewal| renewal.dates.clone()));
+        let (made, notes) = (self.made.clone(), self.notes.clone());
+        let mut placed = Placed { label, id, made, dates, notes, ..Placed::default() };
+        let activates = |renewal: &Renewal| renewal.activates_stored(self.session);
+        let has_work = !self.new.is_empty() || self.renewals.iter().any(activates);
+        match (self.present.first(), self.beside.first()) {
+            (Some(there), _) | (None, Some(there)) if !has_work => {
+                if !self.placing.skip_existing {
+                    return Err(there_already(there));
+                }
+                (placed.label, placed.present) = (there.clone(), true);
+            }
+            (Some(there), _) => {
+                placed.notes.push(format!("The key was there already, as {there}; only the rest is new."));
+            }
+            _ => {}
+        }
+        if !self.new_certificates.is_empty() && !self.known_certificates.is_empty() {
+            let (new, known) = (listed(&self.new_certificates), listed(&self.known_certificates));
+            placed.notes.push(format!("New certificates: {new}. Already in the token: {known}."));
+        }
+        Ok(placed)
+    }
+}
+
+/// What [`place`] would return, without storing anything. The token checks the objects as session objects, which are
+/// destroyed at once.
+#[cfg(unix)]
+pub fn preview(
+    session: &Session,
+    placing: &Placing,
+    items: &[Item],
+    fallback: &str,
+) -> Result<Placed, Refused> {
+    let mut placer = Placer::new(session, placing, fallback);
+    placer.plan(items)?;
+    let placed = placer.result()?;
+    if !placer.new.is_empty() {
+        for (_, value) in placer.new.iter_mut().flatten().filter(|(kind, _)| *kind == CKA_TOKEN) {
+            *value = Value::Bool(false);
+        }
+        let objects = session.create(placer.new, []).map_err(creation_failure)?;
+        session.destroy(objects.unwrap_or_default())?;
+    }
+    Ok(placed)
+}
+
+/// Makes objects of all that a file holds, or of nothing.
 pub fn place(
     session: &Session,
     placing: &Placing,
@@ -334,56 +487,25 @@ pub fn place(
     fallback: &str,
 ) -> Result<Placed, Refused> {
     let mut placer = Placer::new(session, placing, fallback);
-    for item in items {
-        match &item.kind {
-            Kind::Private(key) => placer.private(key, item.name.as_ref(), &[])?,
-            Kind::PssPrivate(key) => {
-                placer.private(key, item.name.as_ref(), &[(CKA_ALLOWED_MECHANISMS, pss())])?;
-            }
-            Kind::Secret(kind, value) => placer.secret(*kind, value, item.name.as_ref())?,
-            _ => {}
-        }
+    placer.plan(items)?;
+    for (certificate, id) in placer.joins.drain(..) {
+        session.modify(certificate, [(CKA_ID, Value::Bytes(id))])?;
     }
-    let alone = placer.first.is_none();
-    for item in items {
-        if let Kind::Public(info) = &item.kind {
-            let half = half(info)?;
-            let (id, label) = (placer.id(&half)?, placer.label(item.name.as_ref()));
-            placer.public(half, label, id, if alone { &placing.attributes } else { &[] })?;
-        }
+    let mut placed = placer.result()?;
+    if placed.present {
+        return Ok(placed);
     }
-    let certificates = items.iter().filter_map(|item| match &item.kind {
-        Kind::Certificate(der) => Some((&der[..], item.name.as_ref())),
-        _ => None,
-    });
-    let file: Vec<_> = certificates.clone().map(|(der, _)| der).collect();
-    for (der, name) in certificates {
-        placer.certificate(der, name, &file)?;
-    }
-    let Placer { new, absent, made, present, beside, first, renewals, .. } = placer;
-    let (label, id) = first.unwrap_or_default();
-    let dates = renewals.first().map(|renewal| renewal.dates.clone());
-    let mut placed = Placed { label, id, made, dates, ..Placed::default() };
-    let has_work = !new.is_empty() || renewals.iter().any(|renewal| renewal.activates_stored(session));
-    if let Some(there) = present.first().or(beside.first()).filter(|_| !has_work) {
-        return match placing.skip_existing {
-            true => Ok(Placed { label: there.clone(), present: true, ..placed }),
-            false => Err(there_already(there).into()),
-        };
-    }
-    if !new.is_empty() && session.create(new, absent)?.is_none() {
+    let Placer { new, absent, renewals, .. } = placer;
+    if !new.is_empty() && session.create(new, absent).map_err(creation_failure)?.is_none() {
         // Another import brought some of it meanwhile. Then that is there already.
         return place(session, placing, items, fallback);
-    }
-    if let Some(there) = present.first() {
-        placed.notes.push(format!("The key was there already, as {there}; only the rest is new."));
     }
     for renewal in &renewals {
         placed.finished.extend(renewal.apply(session, &mut placed.notes)?);
     }
     // A finished rotation gives the certificate other names.
-    if let [der, ..] = file[..]
-        && alone
+    if let Some((der, _)) = certificates(items).next()
+        && has_no_private_or_secret_key(items)
         && !placed.finished.is_empty()
         && let Some(key) = stored(session, CKO_CERTIFICATE, &[(CKA_VALUE, Value::Bytes(der.to_vec()))])?.pop()
     {
@@ -436,7 +558,7 @@ pub fn final_place(
             }
         }
         false => {
-            let half = half(&info)?;
+            let half = public_key(&info)?;
             let (id, term) = (placer.id(&half)?, std::slice::from_ref(&half.term));
             let there = stored(session, CKO_PRIVATE_KEY, term)?;
             let lacking = stored(session, CKO_PUBLIC_KEY, term)?.is_empty();

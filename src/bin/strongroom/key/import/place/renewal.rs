@@ -301,7 +301,7 @@ fn is_retired(session: &Session, key: Handle) -> Result<bool, Failure> {
 fn rotation_of(session: &Session, certificate: &X509Certificate<'_>) -> Result<Option<Rotation>, Failure> {
     let info = certificate.public_key().raw;
     let unindexed = || (CKA_PUBLIC_KEY_INFO, Value::Bytes(info.to_vec()));
-    let term = super::half(info).map_or_else(|_| unindexed(), |half| half.term);
+    let term = super::public_key(info).map_or_else(|_| unindexed(), |half| half.term);
     for pending in stored(session, CKO_PRIVATE_KEY, &[term])? {
         if let Some(active) = session.predecessor(pending)? {
             return Ok(Some(Rotation { active, pending }));
