@@ -193,3 +193,14 @@ fn a_chain_is_exported_by_the_label_of_its_key() {
     );
     vault.refused(1, &["certificate", "delete", "issuing"]);
 }
+
+#[test]
+fn an_import_tells_new_certificates_from_known_ones() {
+    let vault = with_ca();
+    vault.plays("strongroom key create b; strongroom certificate self-sign b --days 9 --out b.pem; cat ca.pem b.pem >both.pem");
+    let ran = vault.run(&["certificate", "import", "both.pem", "--json"]);
+    let answer: serde_json::Value = serde_json::from_slice(&ran.stdout).expect("JSON");
+    let (row, new) = (&answer["data"]["files"][0], vault.json(&["certificate", "show", "b.pem"]));
+    assert_eq!((&row["label"], &row["valid_until"]), (&"b".into(), &new["valid_until"]));
+    assert!(text(ran.stderr).contains("Root"));
+}
