@@ -57,7 +57,7 @@ pub fn refused(session: &Session, key: u64, error: Error) -> Failure {
             return Failure::from(error).next(state::suspension_advice("KEY"));
         }
         (Error::KeyFunctionNotPermitted, "not yet valid" | "expired") => {
-            "its owner changes its dates: `strongroom key set-validity KEY`."
+            "its owner changes its dates: `strongroom key set-validity KEY --from DATE --until DATE`."
         }
         (Error::KeyFunctionNotPermitted, "replaced") => "take the newer one: `strongroom key versions KEY`.",
         _ => return error.into(),
