@@ -176,10 +176,13 @@ fn what_key_list_prints_is_valid_input() {
     }
     let signing = &json(home, "strongroom key list sign --json")["keys"][0];
     assert_eq!((&signing["type"], &signing["algorithm"]), (&"ec".into(), &"P-256".into()));
-    let key_id = signing["key_id"].as_str().expect("CKA_ID");
+    let ids = succeeds(home, "strongroom key list sign --json | grep -oE '[0-9a-f-]{36}'");
+    assert_eq!(ids.lines().count(), 2, "released scripts find one id for each key");
+    let info = json(home, "strongroom key info signing --json");
+    let key_id = info["key_id"].as_str().expect("CKA_ID");
     assert_eq!(json(home, &format!("strongroom key info {key_id} --json"))["id"], signing["id"]);
-    let short = succeeds(home, "strongroom key list short");
-    assert_eq!(short.matches(" 0x01\n").count(), 2, "{short}");
+    let short = at_a_terminal(home, "", "strongroom key list short");
+    assert_eq!(short.matches(" 0x01").count(), 1, "{short}");
     succeeds(home, "strongroom crypto sign 0x01 --data x && strongroom crypto sign --key-id 0x01 --data x");
     fails(home, 1, "strongroom key delete 01 --yes");
     let shown = at_a_terminal(home, "", "strongroom key list sign");

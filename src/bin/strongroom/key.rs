@@ -41,7 +41,8 @@ use versions::Only;
 pub enum Command {
     /// List the keys you own, those shared with you, and public keys.
     ///
-    /// ID is CKA_UNIQUE_ID, and KEY ID is CKA_ID, which pkcs11-tool and URIs show. Either names a key, as its label does.
+    /// ID is CKA_UNIQUE_ID. A terminal also shows KEY ID, the CKA_ID of pkcs11-tool and URIs. Either names a key, as its
+    /// label does.
     /// A terminal shows a key pair in one row; a pipe and --json get a row for each half.
     List {
         /// Only keys whose label contains this text, in upper or lower case.

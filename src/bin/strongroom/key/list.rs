@@ -35,7 +35,7 @@ pub struct Row {
     pub given_by: Option<String>,
     /// The type with its curve, size or parameter set.
     pub algorithm: String,
-    /// CKA_ID in hex. `key info` has a field of its own for it.
+    /// CKA_ID in hex. Only a terminal shows it in a list; `key info` has its own field for it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key_id: Option<String>,
 }
@@ -219,9 +219,13 @@ pub fn list(
     }
     let place = |row: &Row| CLASSES.iter().position(|(name, _)| *name == row.class);
     rows.sort_by(|(a, _), (b, _)| (place(a), &a.label, &a.id).cmp(&(place(b), &b.label, &b.id)));
-    let table = rows.iter().map(|(row, id)| Row { key_id: Some(id_as_name(id)), ..row.clone() }).collect();
-    let table = if is_for_terminal { condensed(table) } else { table };
-    Ok(Answer::rows_for_people("keys", rows.into_iter().map(|(row, _)| row).collect(), table))
+    // Released scripts pick ids out of this output with `grep -oE '[0-9a-f-]{36}'`, which would also match a CKA_ID.
+    let for_scripts = rows.iter().map(|(row, _)| Row { key_id: None, ..row.clone() }).collect();
+    if !is_for_terminal {
+        return Ok(Answer::rows("keys", for_scripts));
+    }
+    let table = rows.into_iter().map(|(row, id)| Row { key_id: Some(id_as_name(&id)), ..row }).collect();
+    Ok(Answer::rows_for_people("keys", for_scripts, condensed(table)))
 }
 
 /// The table for a terminal: one row for each key pair, and the algorithm without the type. Scripts count and match the rows
