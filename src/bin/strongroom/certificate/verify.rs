@@ -4,10 +4,9 @@
 use super::signer::{Signed, unwritten};
 use crate::crypto::signature;
 use crate::crypto::usual::Usage;
-use crate::key::import::sound::{Half, half};
+use crate::key::import::sound::{Half, half, public_key};
 use crate::output::Failure;
 use cryptoki_sys::*;
-use der::asn1::Null;
 use der::oid::ObjectIdentifier;
 use der::oid::db::DB;
 use der::oid::db::rfc5912::{ID_DSA, ID_EC_PUBLIC_KEY, ID_MGF_1, ID_RSASSA_PSS, ID_SHA_1, RSA_ENCRYPTION};
@@ -158,16 +157,17 @@ impl Algorithm {
     }
 }
 
-/// Reads and checks a SubjectPublicKeyInfo. A key that is restricted to RSASSA-PSS counts as an RSA key.
-fn public_key(mut info: SubjectPublicKeyInfoOwned) -> Result<Half, Failure> {
-    if info.algorithm.oid == ID_RSASSA_PSS {
-        info.algorithm = AlgorithmIdentifierOwned { oid: RSA_ENCRYPTION, parameters: Some(Null.into()) };
-    }
+/// Reads and checks the key that is to verify a signature.
+fn acceptable_key(info: &SubjectPublicKeyInfoOwned) -> Result<Half, Failure> {
     let der = info.to_der().map_err(unwritten)?;
     half(&der).map_err(|failure| {
         let curve = info.algorithm.parameters.as_ref().and_then(|any| any.decode_as().ok());
         let what = match (info.algorithm.oid, curve) {
-            (oid, _) if oid == RSA_ENCRYPTION || pkcs8::decode_public(&der).is_some() => failure.words().0,
+            (oid, _)
+                if [RSA_ENCRYPTION, ID_RSASSA_PSS].contains(&oid) || pkcs8::decode_public(&der).is_some() =>
+            {
+                failure.words().0
+            }
             (ID_DSA, _) => "Its key is a DSA key, and DSA is no longer approved for signatures".into(),
             (ID_EC_PUBLIC_KEY, Some(curve)) => {
                 format!("Its key's curve, {}, is not supported", algorithm_name(&curve))
@@ -180,17 +180,15 @@ fn public_key(mut info: SubjectPublicKeyInfoOwned) -> Result<Half, Failure> {
 
 /// The type and size of the key in a SubjectPublicKeyInfo, such as `RSA-2048`.
 pub fn describe_key(info: &[u8]) -> String {
-    let key = SubjectPublicKeyInfoOwned::from_der(info).ok().and_then(|info| public_key(info).ok());
-    key.map_or_else(|| "unknown".into(), |key| key.said)
+    public_key(info).map_or_else(|_| "unknown".into(), |key| key.said)
 }
 
 /// Whether the key with this SubjectPublicKeyInfo signed the document. Fails, naming the reason, if the algorithm or the key
 /// is not acceptable.
 pub fn is_signed_by(session: &Session, document: &Signed, info: &[u8]) -> Result<bool, Failure> {
     let info = SubjectPublicKeyInfoOwned::from_der(info).map_err(unwritten)?;
-    let key_oid = info.algorithm.oid;
-    let key = public_key(info)?;
-    let algorithm = parse(&document.algorithm, &key_oid)?;
+    let key = acceptable_key(&info)?;
+    let algorithm = parse(&document.algorithm, &info.algorithm.oid)?;
     let usage = algorithm.usage(key.key_type).ok_or_else(|| unsupported(&document.algorithm.oid))?;
     let params = match algorithm {
         Algorithm::Pss { hash, mgf, salt_length } => Params::Pss { hash, mgf, salt_length },
