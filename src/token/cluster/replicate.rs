@@ -282,7 +282,7 @@ impl Token {
         match &missing[..] {
             [] => Ok(there),
             [first, ..] => Err(refused(format_args!(
-                "{} must be there first, who own or use it: `strongroom user replicate {first}`",
+                "{} must be there first, who own or use it: `strongroom user replicate {first} --to-slot NUMBER`",
                 missing.join(", ")
             ))),
         }

@@ -129,7 +129,7 @@ impl Context {
             return Ok(());
         }
         Err(Failure::new(format!("The token {} is active already.", token.path().display())).next(
-            "nothing. To throw it away with all its keys, use C_InitToken (pkcs11-tool --init-token) and the officer's PIN.",
+            "use it: `strongroom status` describes it. For a second token, add a [[slot]] to the configuration.",
         ))
     }
 

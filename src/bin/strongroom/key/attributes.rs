@@ -158,7 +158,6 @@ fn bare_hex((kind, value): &Assignment) -> Option<Vec<u8>> {
 
 /// Resolves the filter's terms that are written as commands print them: a CKA_ID or check value in hex without `0x`, and a
 /// label with escapes. A term keeps its literal meaning if an object matches that.
-#[allow(dead_code)]
 pub fn resolve_printed(session: &Session, filter: &[Assignment]) -> Result<Vec<Assignment>, Failure> {
     let mut resolved = filter.to_vec();
     for term in &mut resolved {
