@@ -1,0 +1,228 @@
+//! Two rules for every command that `--help` lists: no option is accepted and ignored, and output is valid input.
+//!
+//! `options/cases.txt` has a case for each command and option, and explains its notation. A new command or option without a
+//! case fails [`every_command_and_option_has_a_case`].
+
+#[path = "options/advice.rs"]
+mod advice;
+#[path = "options/cases.rs"]
+mod cases;
+#[path = "options/round_trips.rs"]
+mod round_trips;
+#[path = "options/sandbox.rs"]
+mod sandbox;
+#[path = "options/tree.rs"]
+mod tree;
+
+use cases::{Case, Expectation, Needs, Trial};
+use sandbox::{Run, Sandbox};
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::Mutex;
+
+/// The options of every command, which [`Checker::check_global_options`] tries.
+const GLOBAL_OPTIONS: [&str; 10] = [
+    "--config",
+    "--durability",
+    "--json",
+    "--officer-password-fd",
+    "--officer-password-file",
+    "--password-fd",
+    "--password-file",
+    "--role",
+    "--slot",
+    "--user",
+];
+
+fn assert_no_faults(faults: &[String]) {
+    assert!(faults.is_empty(), "{} faults:\n\n{}", faults.len(), faults.join("\n\n"));
+}
+
+#[test]
+fn every_command_and_option_has_a_case() {
+    let (tree, cases) = (tree::tree(), cases::all());
+    assert_eq!(tree.global_options, GLOBAL_OPTIONS.map(String::from).into());
+    let mut faults = Vec::new();
+    for (command, options) in &tree.runnable {
+        let own: Vec<_> = cases.iter().filter(|case| case.command() == *command).collect();
+        if own.is_empty() {
+            faults.push(format!("`{command}` has no case in options/cases.txt"));
+        }
+        let tried: BTreeSet<_> = own.iter().flat_map(|case| &case.trials).map(Trial::option).collect();
+        let untried = options.iter().filter(|option| !tried.contains(option.as_str()));
+        faults.extend(untried.map(|option| format!("`{command} {option}` has no case in options/cases.txt")));
+    }
+    assert_no_faults(&faults);
+}
+
+#[test]
+fn no_option_is_ignored_and_the_advice_of_each_run_parses() {
+    let mut commands = BTreeSet::new();
+    let cases = cases::all().into_iter().map(|case| (commands.insert(case.command()), case));
+    let only = std::env::var("OPTIONS_CASES").unwrap_or_default();
+    let cases: Vec<_> = cases.filter(|(_, case)| case.line.starts_with(&only)).collect();
+    let (queue, results) = (Mutex::new(cases.iter()), Mutex::new((Vec::new(), BTreeSet::new())));
+    let next = || queue.lock().expect("queue").next();
+    std::thread::scope(|scope| {
+        // Commands wait for the disk about as long as they compute.
+        for _ in 0..6 {
+            scope.spawn(|| {
+                while let Some((is_first, case)) = next() {
+                    let mut checker = Checker::new(case);
+                    checker.check(*is_first);
+                    let (faults, advice) = &mut *results.lock().expect("results");
+                    faults.append(&mut checker.faults);
+                    advice.append(&mut checker.advice);
+                }
+            });
+        }
+    });
+    let (mut faults, advice) = results.into_inner().expect("results");
+    assert!(advice.len() > 20 || !only.is_empty(), "too little advice was found: {advice:?}");
+    faults.extend(advice::faults(&advice));
+    assert_no_faults(&faults);
+}
+
+/// Runs one case, each time from the same state.
+struct Checker<'a> {
+    case: &'a Case,
+    start: Sandbox,
+    faults: Vec<String>,
+    /// The command lines that the runs printed.
+    advice: BTreeSet<String>,
+}
+
+impl<'a> Checker<'a> {
+    fn new(case: &'a Case) -> Checker<'a> {
+        let (start, mut faults) = (sandbox::fixture().copy(), Vec::new());
+        if let Some(run) = case.before.as_ref().map(|script| start.run(script)).filter(|run| !run.succeeded) {
+            faults.push(format!("`{}`: its preparation failed\n{}", case.line, run.text()));
+        }
+        Checker { case, start, faults, advice: BTreeSet::new() }
+    }
+
+    /// Runs the command on a copy of the starting state. `global` goes before `line`.
+    fn run(&mut self, global: &str, line: &str, then: Option<&str>) -> Run {
+        let command = format!("{} strongroom {global} {line}", self.case.prefix);
+        let script = match then {
+            Some(then) => format!("{command}\nstatus=$?\n{{ {then}\n}} 2>&1\nexit $status"),
+            None => command,
+        };
+        let run = self.start.copy().run(&script);
+        self.advice.extend(advice::in_output(&run.text()));
+        run
+    }
+
+    fn expect(&mut self, holds: bool, options: &str, expectation: &str, run: &Run) {
+        if !holds {
+            let text: String = run.text().chars().take(600).collect();
+            self.faults.push(format!("`{}` with `{options}` must {expectation}\n{text}", self.case.line));
+        }
+    }
+
+    fn check(&mut self, is_first_of_command: bool) {
+        let Case { line, then, trials, needs, .. } = self.case;
+        let baseline = self.run("", line, then.as_deref());
+        self.expect(self.case.fails || !baseline.is_usage_error(), "", "parse", &baseline);
+        if trials
+            .iter()
+            .any(|trial| matches!(trial.expectation, Expectation::Effect | Expectation::OtherFailure))
+        {
+            // Otherwise any option would seem to have an effect.
+            let again = self.run("", line, then.as_deref());
+            let expectation =
+                format!("give the same result twice, and first gave\n{}\n", baseline.observed());
+            self.expect(again.observed() == baseline.observed(), "", &expectation, &again);
+        }
+        trials.iter().for_each(|trial| self.check_trial(trial, &baseline));
+        if is_first_of_command {
+            self.expect(
+                baseline.succeeded || self.case.fails || *needs == Needs::More,
+                "",
+                "succeed",
+                &baseline,
+            );
+            self.check_global_options(&baseline);
+        }
+    }
+
+    fn check_trial(&mut self, trial: &Trial, baseline: &Run) {
+        let (option, words) = (trial.option(), &trial.words);
+        if let Expectation::TestedIn(file) = &trial.expectation {
+            let source =
+                std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests").join(file));
+            return self.expect(
+                source.is_ok_and(|text| text.contains(option)),
+                words,
+                "be in that file",
+                baseline,
+            );
+        }
+        let then = self.case.then.as_deref();
+        let run = self.run("", &trial.applied_to(self.case), then);
+        let (is_same, warns) = (run.observed() == baseline.observed(), run.warns_of(option));
+        let (holds, expectation) = match trial.expectation {
+            Expectation::Effect => (run.succeeded && !is_same && !warns, "succeed with another result"),
+            Expectation::Refusal => (baseline.succeeded && !run.succeeded, "fail, and succeed without it"),
+            Expectation::OtherFailure => (!run.succeeded && !is_same, "fail in another way"),
+            Expectation::Warning => (run.succeeded == baseline.succeeded && warns, "warn, and not fail"),
+            _ => (run.succeeded && is_same, "make no difference, as its exception says"),
+        };
+        let is_mistyped = run.stderr.contains("unexpected argument");
+        self.expect(holds && !is_mistyped, words, expectation, &run);
+    }
+
+    /// Each global option must act where the command has a use for it. Elsewhere it must do no harm: wrapper scripts pass the
+    /// same options to every command. --role and the file descriptors take the same path as --user and the password files, and
+    /// have cases of their own.
+    fn check_global_options(&mut self, baseline: &Run) {
+        let Case { line, prefix, needs, has_no_json, .. } = self.case;
+        let mut harmless = String::new();
+        // These runs fail before they change anything, so they can share a copy.
+        let copy = self.start.copy();
+        for (options, is_needed, evidence) in [
+            ("--config absent.toml", *needs != Needs::Nothing, "absent.toml"),
+            ("--slot 77", *needs >= Needs::Slot, "77"),
+            ("--user nobody-here", *needs == Needs::Login, "nobody-here"),
+            (
+                "--password-file absent.pw --officer-password-file absent.pw",
+                *needs == Needs::Login,
+                "absent.pw",
+            ),
+        ] {
+            if is_needed {
+                let run = copy.run(&format!("{prefix} strongroom {options} {line}"));
+                self.advice.extend(advice::in_output(&run.text()));
+                self.expect(
+                    !run.succeeded && run.text().contains(evidence),
+                    options,
+                    "fail, and name the value",
+                    &run,
+                );
+            } else if *needs != Needs::More {
+                harmless += &format!(" {options}");
+            }
+        }
+        let options = match needs {
+            Needs::Login => "--json --config config.toml --slot 0 --durability quorum".to_owned(),
+            _ => format!("--json{harmless}"),
+        };
+        let run = self.run(&options, line, None);
+        self.expect(run.succeeded == baseline.succeeded, &options, "end as without them", &run);
+        if !has_no_json {
+            let is_json = |line: &str| serde_json::from_str::<serde_json::Value>(line).is_ok();
+            self.expect(
+                !run.stdout.is_empty() && run.stdout.lines().all(is_json),
+                &options,
+                "print JSON",
+                &run,
+            );
+            self.expect(
+                *needs != Needs::Login || run.warns_of("--durability"),
+                &options,
+                "warn outside a cluster",
+                &run,
+            );
+        }
+    }
+}

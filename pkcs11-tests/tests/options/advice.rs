@@ -1,0 +1,126 @@
+//! Every command line in advice, help and messages parses, and repeats no option.
+
+use crate::sandbox::{Sandbox, quoted};
+use crate::tree::tree;
+use regex::Regex;
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::LazyLock;
+
+/// The interactive mode parses a whole line before it refuses another configuration with these words. So nothing is run.
+const PARSED: &str = "The configuration is chosen when the interactive mode starts";
+
+/// Sample values for the placeholders whose options check their values.
+const SAMPLES: [(&str, &str); 6] = [
+    ("ADDRESS", "127.0.0.1:1"),
+    ("DATE", "2030-01-01"),
+    ("TIME", "1h"),
+    ("NUMBER", "1"),
+    ("N", "1"),
+    ("CO|CU", "CO"),
+];
+
+/// The command lines in a text, without the program's name: those in backticks, and indented ones on a line of their own.
+pub fn in_output(text: &str) -> Vec<String> {
+    static LINE: LazyLock<Regex> =
+        LazyLock::new(|| Regex::new(r"(?m)`strongroom ([^`]+)`|^  strongroom (.+)$").expect("pattern"));
+    let lines = LINE.captures_iter(text).filter_map(|found| found.get(1).or(found.get(2)));
+    lines.map(|line| line.as_str().replace('\n', " ")).collect()
+}
+
+/// The words of a line up to a pipe or a redirection, with samples for placeholders.
+fn words(line: &str) -> Vec<&str> {
+    let sample = |word| SAMPLES.iter().find(|(name, _)| *name == word).map_or(word, |(_, sample)| *sample);
+    let words = line.split_whitespace().take_while(|word| !word.starts_with(['|', '>', '<', '&']));
+    words.filter(|word| !matches!(*word, "…" | "...")).map(sample).collect()
+}
+
+/// Whether the words only name a command and perhaps its flags. Then its required arguments may be missing.
+fn is_mention(mut words: &[&str]) -> bool {
+    while let ["--config" | "--slot", _, rest @ ..] = words {
+        words = rest;
+    }
+    let command = tree().command_of(&words.join(" "));
+    let rest = &words[command.split_whitespace().count()..];
+    let is_alias = matches!(words, ["user", "set-password"] | ["key", "export" | "generate"]);
+    is_alias || rest.first().is_none_or(|word| word.starts_with("--"))
+}
+
+pub fn faults(lines: &BTreeSet<String>) -> Vec<String> {
+    // Help is no JSON, and Windows has commands of its own.
+    let is_checked = |words: &Vec<&str>| {
+        !words.iter().any(|word| ["--help", "help", "--version", "windows"].contains(word))
+    };
+    let lines: Vec<_> = lines.iter().map(|line| words(line)).filter(is_checked).collect();
+    let with_config = |words: &Vec<&str>| {
+        let config = if words.first() == Some(&"--config") { "" } else { "--config absent.toml" };
+        format!("{config} {}\n", words.join(" "))
+    };
+    let input = quoted(&lines.iter().map(with_config).collect::<String>());
+    let run =
+        Sandbox::empty().run(&format!("printf %s {input} | strongroom --json interactive --no-history"));
+    let answers: Vec<_> = run.stdout.lines().filter(|line| line.starts_with('{')).collect();
+    assert_eq!(answers.len(), lines.len(), "{}", run.text());
+    let mut faults = Vec::new();
+    for (words, answer) in lines.iter().zip(answers) {
+        let is_incomplete = ["required arguments", "requires a subcommand", "a value is required"];
+        let is_incomplete = is_incomplete.iter().any(|error| answer.contains(error));
+        let names_group = tree().help.contains_key(&words.join(" "));
+        if !(answer.contains(PARSED) || names_group || is_incomplete && is_mention(words)) {
+            faults.push(format!("`strongroom {}` does not parse: {answer}", words.join(" ")));
+        }
+        let mut seen = BTreeSet::new();
+        if let Some(option) = words.iter().find(|word| word.starts_with("--") && !seen.insert(**word)) {
+            faults.push(format!("`strongroom {}` repeats {option}", words.join(" ")));
+        }
+    }
+    faults
+}
+
+/// The text of the Rust files in a folder, without their unit tests.
+fn sources(folder: &Path, text: &mut String) {
+    for path in std::fs::read_dir(folder).expect("folder").flatten().map(|entry| entry.path()) {
+        if path.is_dir() {
+            sources(&path, text);
+        } else if path.extension().is_some_and(|extension| extension == "rs") && !path.ends_with("tests.rs") {
+            let source = std::fs::read_to_string(&path).expect("source");
+            text.push_str(source.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default());
+        }
+    }
+}
+
+#[test]
+fn command_lines_in_the_source_and_the_help_parse() {
+    let mut text = String::new();
+    sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../src"), &mut text);
+    let replace = |text: &str, pattern: &str, by: &str| {
+        Regex::new(pattern).expect("pattern").replace_all(text, by).into_owned()
+    };
+    // Comments are for developers; those that clap turns into help are read from the help.
+    let text = replace(&text, r"(?m)^ *//.*\n", "");
+    let text = replace(&text, r"\\\n *", "").replace("\\\"", "\"");
+    let mut lines = BTreeSet::new();
+    for line in in_output(&text) {
+        // A placeholder that is glued to a word adds options; one that comes first is the command itself.
+        let line = replace(&replace(&line, r"([a-z}])\{\w*\}", "$1"), r"\{\w*\}", "1");
+        lines.extend(Some(line).filter(|line| !line.starts_with('1')));
+    }
+    // The help leaves out the program's name where it mentions a command of a group.
+    let mention = Regex::new(r"`(?:strongroom )?([a-z-]+) ([^`]+)`").expect("pattern");
+    for found in tree().help.values().flat_map(|help| mention.captures_iter(help)) {
+        if tree().help.contains_key(&found[1]) {
+            lines.insert(format!("{} {}", &found[1], found[2].replace('\n', " ")));
+        }
+    }
+    assert!(lines.len() > 80, "too few lines were found: {lines:?}");
+    crate::assert_no_faults(&faults(&lines));
+}
+
+#[test]
+fn wrong_command_lines_are_found() {
+    let wrong =
+        ["key lst", "key list --all", "key resume my key", "key set-validity a", "--slot 1 status --slot 1"];
+    let right = ["key list", "key resume 'my key'", "key set-validity"];
+    assert_eq!(faults(&wrong.map(String::from).into()).len(), wrong.len());
+    assert_eq!(faults(&right.map(String::from).into()), Vec::<String>::new());
+}

@@ -1,0 +1,112 @@
+//! Reads `cases.txt`, which explains its notation.
+
+use crate::tree::tree;
+
+/// What a command uses of the global options.
+#[derive(Clone, Copy, Default, PartialEq, PartialOrd)]
+pub enum Needs {
+    Nothing,
+    Configuration,
+    Slot,
+    /// A slot, and something that the sandbox lacks, such as etcd. The command fails before a login.
+    More,
+    #[default]
+    Login,
+}
+
+#[derive(Clone)]
+pub enum Expectation {
+    Effect,
+    Refusal,
+    OtherFailure,
+    Warning,
+    Exception,
+    TestedIn(String),
+}
+
+/// One option, tried on a case.
+#[derive(Clone)]
+pub struct Trial {
+    /// The option, its values, and other options that it needs.
+    pub words: String,
+    pub expectation: Expectation,
+}
+
+impl Trial {
+    pub fn option(&self) -> &str {
+        self.words.split(' ').next().unwrap_or_default()
+    }
+
+    /// Adds the words to a command line. They replace the same option and its value there.
+    pub fn applied_to(&self, case: &Case) -> String {
+        let mut words: Vec<_> = case.line.split(' ').collect();
+        // The global --role is taken before the command only.
+        if self.option() == "--role" && !tree().runnable[&case.command()].contains("--role") {
+            return format!("{} {}", self.words, case.line);
+        }
+        match words.iter().position(|word| *word == self.option()) {
+            Some(at) => drop(words.splice(at..at + 2, [self.words.as_str()])),
+            None => words.push(&self.words),
+        }
+        words.join(" ")
+    }
+}
+
+#[derive(Clone, Default)]
+pub struct Case {
+    /// The command line after `strongroom`.
+    pub line: String,
+    pub before: Option<String>,
+    pub prefix: String,
+    pub then: Option<String>,
+    pub needs: Needs,
+    pub has_no_json: bool,
+    pub fails: bool,
+    pub trials: Vec<Trial>,
+}
+
+impl Case {
+    pub fn command(&self) -> String {
+        tree().command_of(&self.line)
+    }
+
+    fn read(&mut self, row: &str) {
+        let (row, reason) = row.split_once("  # ").unwrap_or((row, ""));
+        let (keyword, rest) = row.trim().split_once(' ').unwrap_or((row.trim(), ""));
+        let mut add = |words: &str, expectation| self.trials.push(Trial { words: words.into(), expectation });
+        match (keyword, rest) {
+            ("+", _) => add(rest, Expectation::Effect),
+            ("!", _) => add(rest, Expectation::Refusal),
+            ("~", _) => add(rest, Expectation::OtherFailure),
+            ("?", _) => add(rest, Expectation::Warning),
+            ("=", _) if !reason.is_empty() => add(rest, Expectation::Exception),
+            (">", _) => {
+                let (option, file) = rest.split_once(' ').expect("an option and a file");
+                add(option, Expectation::TestedIn(file.into()));
+            }
+            ("before", _) => self.before = Some(rest.into()),
+            ("prefix", _) => self.prefix = rest.into(),
+            ("then", _) => self.then = Some(rest.into()),
+            ("needs", "nothing") => self.needs = Needs::Nothing,
+            ("needs", "configuration") => self.needs = Needs::Configuration,
+            ("needs", "slot") => self.needs = Needs::Slot,
+            ("needs", "more") => self.needs = Needs::More,
+            ("fails", "") if !reason.is_empty() => self.fails = true,
+            ("no-json", "") if !reason.is_empty() => self.has_no_json = true,
+            _ => panic!("cases.txt: unknown row, or an exception without a reason: {row}"),
+        }
+    }
+}
+
+pub fn all() -> Vec<Case> {
+    let mut cases = Vec::new();
+    let table = crate::sandbox::data_file("cases.txt");
+    for block in table.split("\n\n") {
+        let rows = block.lines().filter(|row| !row.starts_with('#'));
+        let (lines, details): (Vec<_>, Vec<_>) = rows.partition(|row| row.starts_with("$ "));
+        let mut shared = Case::default();
+        details.iter().for_each(|row| shared.read(row));
+        cases.extend(lines.iter().map(|line| Case { line: line[2..].into(), ..shared.clone() }));
+    }
+    cases
+}

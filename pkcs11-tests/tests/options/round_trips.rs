@@ -1,0 +1,248 @@
+//! What commands print is accepted by the option that takes such a value, and means the same there.
+
+use crate::advice;
+use crate::sandbox::{Sandbox, fixture, quoted};
+use serde_json::Value;
+use std::collections::BTreeSet;
+
+fn text(value: &Value) -> String {
+    value.as_str().map_or_else(|| value.to_string(), str::to_owned)
+}
+
+/// One field of each row of a list.
+fn column(list: &Value, field: &str) -> Vec<String> {
+    let rows = list.as_object().and_then(|fields| fields.values().find_map(Value::as_array)).expect("rows");
+    rows.iter().map(|row| text(&row[field])).collect()
+}
+
+/// Runs commands in one process with one login, and returns their answers. Each must succeed.
+fn batch(sandbox: &Sandbox, lines: &[String]) -> Vec<Value> {
+    let input = quoted(&lines.join("\n"));
+    let run = sandbox.run(&format!("echo {input} | strongroom --json interactive --no-history"));
+    let answers: Vec<Value> = run.stdout.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
+    assert_eq!(answers.len(), lines.len(), "{}", run.text());
+    for (line, answer) in lines.iter().zip(&answers) {
+        assert_eq!(answer["error_code"], 0, "{line}: {answer}");
+    }
+    answers.into_iter().map(|mut answer| answer["data"].take()).collect()
+}
+
+#[test]
+fn odd_labels_as_tables_json_and_advice_print_them() {
+    let sandbox = fixture().copy();
+    for label in
+        ["my key", "it's \"$HOME\"", "-dash", "two\nlines\t\u{1b}[1m", "schlüssel\u{202e}", r"back\slash"]
+    {
+        let id = text(&sandbox.json(&format!("key create --type HMAC -- {}", quoted(label)))["id"]);
+        let table = sandbox.output(&format!("strongroom key list --filter key-reference={id}"));
+        let cell = quoted(table.lines().nth(1).and_then(|row| row.split("  ").next()).expect("a row"));
+        let answers = batch(
+            &sandbox,
+            &[
+                format!("key info -- {cell}"),
+                format!("key list --filter attr.label={cell}"),
+                format!("crypto sign --data x -- {cell}"),
+            ],
+        );
+        assert_eq!((text(&answers[0]["id"]), text(&answers[0]["label"])), (id.clone(), label.to_owned()));
+        assert_eq!(column(&answers[1], "id"), [id.as_str()], "{label:?}");
+        for (command, key_state) in [("suspend", "in use"), ("rotate", "")] {
+            let said = sandbox.output(&format!("strongroom key {command} -- {}", quoted(label)));
+            let [next] = &advice::in_output(&said)[..] else { panic!("one command line in: {said}") };
+            sandbox.output(&format!("strongroom {next}"));
+            let is_in_use = sandbox.json(&format!("key info {id}"))["state"] == key_state;
+            assert_eq!(is_in_use, command == "suspend", "{label:?}: {next}");
+        }
+    }
+}
+
+#[test]
+fn a_key_without_a_label_has_the_name_that_the_list_shows() {
+    let sandbox = fixture().copy();
+    let made =
+        sandbox.json("key generate-symmetric generic-secret --key-length-bytes 32 --label '' --id 6a617661");
+    let name =
+        &column(&sandbox.json(&format!("key list --filter key-reference={}", text(&made["id"]))), "label")[0];
+    batch(&sandbox, &[format!("key info {name}"), format!("crypto sign {name} --data x")]);
+}
+
+/// The values that Tab offers after these words.
+fn completions(sandbox: &Sandbox, words: &str) -> Vec<String> {
+    let offered = sandbox.output(&format!("STRONGROOM_COMPLETE=fish strongroom -- strongroom {words} ''"));
+    offered.lines().filter_map(|line| line.split('\t').next()).map(str::to_owned).collect()
+}
+
+#[test]
+fn key_types_curves_and_attributes() {
+    let sandbox = fixture().copy();
+    let mut types = completions(&sandbox, "key create k --type");
+    assert!(
+        ["P-256", "RSA-3072", "AES-256"].iter().all(|name| types.contains(&(*name).to_owned())),
+        "{types:?}"
+    );
+    let parses = types.iter().map(|name| format!("key create k --type {name}")).collect();
+    crate::assert_no_faults(&advice::faults(&parses));
+    // Large RSA keys take seconds.
+    types.retain(|name| !name.starts_with("RSA"));
+    let pair = |label: &str, kind: &str| {
+        format!("key generate-asymmetric-pair {kind} --public-label {label} --private-label {label}")
+    };
+    let curves = completions(&sandbox, "key generate-asymmetric-pair ec --curve");
+    let mut lines: Vec<_> = types.iter().map(|name| format!("key create k-{name} --type {name}")).collect();
+    lines.extend(curves.iter().map(|name| pair(&format!("k-{name}"), &format!("ec --curve {name}"))));
+    lines.extend([
+        pair("a", "ml-dsa --parameter-set ML-DSA-65"),
+        pair("b", "ml-kem --parameter-set ML-KEM-768"),
+    ]);
+    lines.push(pair(
+        "c",
+        "ec --curve p256 --private-attributes allowed-mechanisms=ecdsa,ecdsa-sha256 end-date=2099-01-02",
+    ));
+    batch(&sandbox, &lines);
+    let list = sandbox.json("key list");
+    let rows = list["keys"].as_array().expect("keys").iter().filter(|row| row["class"] != "public");
+    let rows: Vec<_> = rows.collect();
+    let infos =
+        batch(&sandbox, &rows.iter().map(|row| format!("key info {}", text(&row["id"]))).collect::<Vec<_>>());
+    let (mut filters, mut remade) = (Vec::new(), BTreeSet::new());
+    for (row, info) in rows.iter().zip(&infos) {
+        let fields = "label class owner key_type curve key_id check_value sensitive never_extractable end_date allowed_mechanisms";
+        let mut terms: Vec<_> = fields.split(' ').map(|field| (field.to_owned(), &info[field])).collect();
+        terms.push(("type".into(), &row["type"]));
+        terms.extend(
+            info["uses"].as_array().expect("uses").iter().map(|name| (text(name), &Value::Bool(true))),
+        );
+        let terms = terms.iter().filter(|(_, value)| !value.is_null() && *value != "");
+        let terms: Vec<_> =
+            terms.map(|(name, value)| quoted(&format!("attr.{name}={}", text(value)))).collect();
+        filters.push(format!("key list --filter {}", terms.join(" ")));
+        remade.extend(
+            [&row["type"], &row["algorithm"], &info["curve"]]
+                .into_iter()
+                .filter_map(Value::as_str)
+                .map(str::to_owned),
+        );
+    }
+    for ((row, found), filter) in rows.iter().zip(batch(&sandbox, &filters)).zip(&filters) {
+        assert_eq!(column(&found, "id"), [text(&row["id"])], "{filter}");
+    }
+    let printed_curves: BTreeSet<_> = infos.iter().filter_map(|info| info["curve"].as_str()).collect();
+    for curve in printed_curves {
+        let lines = [
+            pair(&format!("again-{curve}"), &format!("ec --curve {curve}")),
+            format!("key info again-{curve}"),
+        ];
+        assert_eq!(batch(&sandbox, &lines)[1]["curve"], curve);
+    }
+    crate::assert_no_faults(&advice::faults(
+        &remade.iter().map(|name| format!("key create k --type {name}")).collect(),
+    ));
+}
+
+#[test]
+fn an_id_in_bare_hex_is_not_silently_stored_as_text() {
+    let run = fixture().copy().run("strongroom key set-attribute aes --name id --value 0b0c");
+    assert!(run.succeeded && run.stderr.contains("0x0b0c"), "{}", run.text());
+}
+
+#[test]
+fn mechanisms_and_error_codes() {
+    let sandbox = fixture().copy();
+    let list = sandbox.json("mechanism list");
+    let names = column(&list, "mechanism");
+    // Each line builds the command's description anew, so only a sample is tried.
+    for field in ["mechanism", "number"] {
+        let values = column(&list, field).into_iter().step_by(7);
+        let answers =
+            batch(&sandbox, &values.map(|value| format!("mechanism info {value}")).collect::<Vec<_>>());
+        assert!(answers.iter().map(|info| text(&info["mechanism"])).eq(names.iter().step_by(7).cloned()));
+    }
+    let signed = sandbox.json("crypto sign site --data x");
+    let (mechanism, signature) = (text(&signed["mechanism"]), text(&signed["signature"]));
+    sandbox.json(&format!("crypto verify site --data x --mechanism {mechanism} --signature {signature}"));
+    let failed =
+        sandbox.run(&format!("strongroom --json crypto verify site --data y --signature {signature}"));
+    let code = text(&serde_json::from_str::<Value>(&failed.stdout).expect("JSON")["pkcs11_error"]);
+    assert!(sandbox.output(&format!("strongroom explain {code}")).contains("CKR_SIGNATURE_INVALID"));
+}
+
+#[test]
+fn users_roles_clients_and_key_stores() {
+    let sandbox = fixture().copy();
+    let users = sandbox.json("user list");
+    for user in users["users"].as_array().expect("users").iter().filter(|user| user["role"] != "AU") {
+        let (name, role, id) = (text(&user["username"]), text(&user["role"]), text(&user["id"]));
+        assert_eq!(sandbox.json(&format!("user create {name}2 --role {role}"))["role"], role);
+        sandbox.output(&format!("strongroom user unlock {name}; strongroom user unlock {id}"));
+        let about =
+            |who: &str| sandbox.output(&format!("strongroom audit list --event user-created --about {who}"));
+        assert_eq!(about(&name), about(&id));
+    }
+    let client = &column(&sandbox.json("serve clients"), "name")[0];
+    sandbox.json(&format!("serve revoke {client}"));
+    let stores = sandbox.json("kms list");
+    sandbox.json(&format!(
+        "kms remove-key {} {}",
+        column(&stores, "store")[0],
+        text(&stores["key_stores"][0]["keys"][0])
+    ));
+}
+
+#[test]
+fn audit_events_times_and_objects() {
+    let sandbox = fixture().copy();
+    let list = |options: &str| sandbox.output(&format!("strongroom audit list {options}"));
+    let entries: Vec<Value> =
+        list("--json").lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
+    let events: BTreeSet<_> = entries.iter().map(|entry| text(&entry["event"])).collect();
+    let parses = events.iter().map(|event| format!("audit list --event {event}")).collect();
+    crate::assert_no_faults(&advice::faults(&parses));
+    let key = sandbox.json("key versions aes");
+    let (id, made_at) = (&column(&key, "id")[0], &column(&key, "made_at")[0]);
+    let entry = list(&format!("--object {id} --event generate"));
+    let time = entry.split_whitespace().find(|word| word.ends_with('Z')).expect("a time");
+    for time in [time, made_at] {
+        assert_eq!(list(&format!("--object {id} --event generate --since {time}")), entry);
+    }
+}
+
+#[test]
+fn subjects_dates_and_certificate_names() {
+    let sandbox = fixture().copy();
+    let subject = |file: &str| {
+        sandbox.output(&format!("openssl x509 -in {file} -noout -subject -nameopt RFC2253,dump_all,dump_der"))
+    };
+    for (number, typed) in ["CN=Root,O=Example,C=DE", r"CN=a\, b,O=Müller \+ Söhne"].into_iter().enumerate()
+    {
+        let sign = |name: &str, file: &str| {
+            sandbox.json(&format!("certificate self-sign site --subject {} --out {file}", quoted(name)))
+        };
+        let (first, second) = (format!("first{number}.pem"), format!("second{number}.pem"));
+        sign(typed, &first);
+        sign(&text(&sandbox.json(&format!("certificate show {first}"))["subject"]), &second);
+        assert_eq!(subject(&first), subject(&second));
+    }
+    let list = sandbox.json("certificate list");
+    for name in [&column(&list, "label")[0], &column(&list, "id")[0]] {
+        sandbox.output(&format!("strongroom certificate export {name} | cmp - ca.pem"));
+    }
+    let until = text(&sandbox.json("key set-validity site --until 2099-01-02")["until"]);
+    sandbox.json(&format!("key set-validity aes --until {until}"));
+    assert_eq!(sandbox.json("key info aes")["end_date"], until);
+}
+
+#[test]
+fn recovery_keys_backup_names_and_durations() {
+    let sandbox = fixture().copy();
+    let public = text(&sandbox.json("backup recovery-key generate --out new.key")["public_key"]);
+    sandbox.json(&format!("backup schedule --recipient {public} --every 2days"));
+    let schedule = sandbox.json("backup schedule show");
+    let status = text(&sandbox.json("status")["backups"]);
+    let every = status.strip_prefix("every ").and_then(|rest| rest.split(';').next()).expect("an interval");
+    sandbox
+        .json(&format!("backup schedule --recipient {} --every '{every}'", text(&schedule["recipients"][0])));
+    assert_eq!(sandbox.json("backup schedule show"), schedule);
+    sandbox.json("backup create --scheduled");
+    let name = &column(&sandbox.json("backup list"), "file")[0];
+    assert_eq!(sandbox.json(&format!("backup verify {name} --recovery-key new.key"))["opens"], true);
+}

@@ -1,0 +1,135 @@
+//! A folder with a token, in which shell scripts run. It is their home, too, and cheap to copy.
+
+use regex::Regex;
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::sync::{LazyLock, OnceLock};
+
+/// What every warning about an ignored option says after the option's name.
+const WARNING: &str = "has no effect";
+
+pub struct Sandbox(tempfile::TempDir);
+
+pub struct Run {
+    pub succeeded: bool,
+    pub stdout: String,
+    pub stderr: String,
+    /// The names of the files in the sandbox afterwards.
+    files: BTreeSet<String>,
+}
+
+impl Run {
+    pub fn text(&self) -> String {
+        format!("{}{}", self.stdout, self.stderr)
+    }
+
+    pub fn warns_of(&self, option: &str) -> bool {
+        self.text().contains(&format!("{option} {WARNING}"))
+    }
+
+    pub fn is_usage_error(&self) -> bool {
+        self.stderr.starts_with("error: ")
+    }
+
+    /// Everything that can be compared between runs. Times, ids and other random values are masked.
+    pub fn observed(&self) -> String {
+        static VOLATILE: LazyLock<Regex> = LazyLock::new(|| {
+            let time = r"[0-9]{4}-?[0-9]{2}-?[0-9]{2}T[0-9:.]+Z";
+            let id = r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}|[0-9a-f]{16,}|([0-9a-fA-F]{2}[%:]){8,}[0-9a-fA-F]{2}";
+            let pem = r"-----BEGIN[^-]*-----[^-]*-----";
+            Regex::new(&format!(r"{pem}|{time}|{id}|[A-Za-z0-9+/_-]{{40,}}=*|127\.0\.0\.1:[0-9]{{5}}"))
+                .expect("pattern")
+        });
+        let all = format!("{}\n{}\n{:?}", self.succeeded, self.text(), self.files);
+        VOLATILE.replace_all(&all, "*").into_owned()
+    }
+}
+
+/// The state from which every case starts: see `fixture.sh`.
+pub fn fixture() -> &'static Sandbox {
+    static FIXTURE: OnceLock<Sandbox> = OnceLock::new();
+    FIXTURE.get_or_init(|| {
+        // A static is never dropped, so this folder lies where `cargo clean` removes it.
+        let sandbox = Sandbox(tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("folder"));
+        sandbox.output(&data_file("fixture.sh"));
+        sandbox
+    })
+}
+
+impl Sandbox {
+    pub fn empty() -> Sandbox {
+        Sandbox(tempfile::tempdir().expect("folder"))
+    }
+
+    pub fn copy(&self) -> Sandbox {
+        let copy = Sandbox::empty();
+        copy_folder(self.0.path(), copy.0.path());
+        copy
+    }
+
+    /// Runs a script with the functions of `functions.sh`. In its output the sandbox's path is `~`.
+    pub fn run(&self, script: &str) -> Run {
+        let home = self.0.path().canonicalize().expect("folder");
+        let tool = pkcs11_tests::tool_path().canonicalize().expect("the strongroom command: build it first");
+        let path = std::env::var("PATH").unwrap_or_default();
+        let output = Command::new("bash")
+            .args(["-c", &format!("{}\n{script}", data_file("functions.sh"))])
+            .current_dir(&home)
+            .env_clear()
+            .env("HOME", &home)
+            .env("PATH", format!("{}:{path}", tool.parent().expect("folder").display()))
+            .env("STRONGROOM_CONFIG", home.join("config.toml"))
+            .env("STRONGROOM_OFFICER_PASSWORD", "officer-1")
+            .env("STRONGROOM_PASSWORD", "user-1234")
+            .stdin(Stdio::null())
+            .output()
+            .expect("bash");
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).replace(&*home.to_string_lossy(), "~");
+        let entries = std::fs::read_dir(&home).expect("folder").flatten();
+        let names = entries.map(|entry| entry.file_name().to_string_lossy().into_owned());
+        Run {
+            succeeded: output.status.success(),
+            stdout: text(&output.stdout),
+            stderr: text(&output.stderr),
+            files: names.filter(|name| !name.starts_with("token.")).collect(),
+        }
+    }
+
+    /// The standard output of a script in which every command must succeed.
+    pub fn output(&self, script: &str) -> String {
+        let run = self.run(&format!("set -eo pipefail\n{script}"));
+        assert!(run.succeeded, "{script}\n{}", run.text());
+        run.stdout
+    }
+
+    /// The data of a command's answer in JSON.
+    pub fn json(&self, line: &str) -> serde_json::Value {
+        let answer = self.output(&format!("strongroom --json {line}"));
+        serde_json::from_str::<serde_json::Value>(&answer).expect("JSON")["data"].take()
+    }
+}
+
+/// Leaves out the megabyte with which a token reserves room on its disk.
+fn copy_folder(from: &Path, to: &Path) {
+    for entry in std::fs::read_dir(from).expect("folder").flatten() {
+        let (kind, target) = (entry.file_type().expect("file type"), to.join(entry.file_name()));
+        if kind.is_dir() {
+            std::fs::create_dir(&target).expect("folder");
+            copy_folder(&entry.path(), &target);
+        } else if kind.is_file() && !target.ends_with("token.db-reserve") {
+            std::fs::copy(entry.path(), target).expect("copy");
+        }
+    }
+}
+
+/// A file beside this one. It is read at run time, so that a new case needs no build.
+pub fn data_file(name: &str) -> String {
+    std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/options").join(name))
+        .expect(name)
+}
+
+/// A text as one word for the shell.
+pub fn quoted(text: &str) -> String {
+    format!("'{}'", text.replace('\'', r"'\''"))
+}

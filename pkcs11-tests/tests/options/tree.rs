@@ -1,0 +1,61 @@
+//! The command tree, as the built command's `--help` shows it.
+
+use regex::Regex;
+use std::collections::{BTreeMap, BTreeSet};
+use std::process::Command;
+use std::sync::OnceLock;
+
+#[derive(Default)]
+pub struct Tree {
+    /// The commands that do something themselves, such as `key list` and `serve`, with their own options.
+    pub runnable: BTreeMap<String, BTreeSet<String>>,
+    pub global_options: BTreeSet<String>,
+    /// The help text of every command and group.
+    pub help: BTreeMap<String, String>,
+}
+
+pub fn tree() -> &'static Tree {
+    static TREE: OnceLock<Tree> = OnceLock::new();
+    TREE.get_or_init(|| {
+        let mut tree = Tree::default();
+        tree.add("", &Regex::new(r"(?m)^  (?:-\w, |    )(--[a-z0-9-]+)").expect("pattern"));
+        assert!(tree.runnable.len() > 100, "the help's layout has changed");
+        tree
+    })
+}
+
+impl Tree {
+    fn add(&mut self, command: &str, option: &Regex) {
+        let output =
+            Command::new(pkcs11_tests::tool_path()).args(command.split_whitespace()).arg("--help").output();
+        let help =
+            String::from_utf8(output.expect("the strongroom command: build it first").stdout).expect("text");
+        let options = |text: &str| -> BTreeSet<String> {
+            let names = option.captures_iter(text).map(|found| found[1].to_owned());
+            names.filter(|name| name != "--help" && name != "--version").collect()
+        };
+        let list = help.split_once("\nCommands:\n").map_or("", |(_, rest)| rest);
+        let rows = list.lines().take_while(|row| !row.is_empty()).filter(|row| !row.starts_with("   "));
+        let below: Vec<_> =
+            rows.filter_map(|row| row.split_whitespace().next()).filter(|name| *name != "help").collect();
+        let mut own = options(&help);
+        if command.is_empty() {
+            self.global_options = own;
+        } else {
+            // --role is not passed down, so a subcommand that lists it has its own.
+            own.retain(|name| name == "--role" || !self.global_options.contains(name));
+            if below.is_empty() || !own.is_empty() {
+                self.runnable.insert(command.to_owned(), own);
+            }
+        }
+        below.iter().for_each(|name| self.add(format!("{command} {name}").trim(), option));
+        self.help.insert(command.to_owned(), help);
+    }
+
+    /// The longest run of leading words that names a command or a group.
+    pub fn command_of(&self, line: &str) -> String {
+        let words: Vec<_> = line.split_whitespace().collect();
+        let mut candidates = (0..=words.len()).rev().map(|count| words[..count].join(" "));
+        candidates.find(|name| self.help.contains_key(name)).unwrap_or_default()
+    }
+}
