@@ -152,6 +152,7 @@ fn redactions() -> Redactions {
     let changing = [
         ("[ID]", r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"),
         ("[SERIAL]", r"\b[0-9a-f]{16}\b"),
+        ("[NUMBER]", r"\b([0-9a-f]{2}:){14,}[0-9a-f]{2}\b"),
         ("[FINGERPRINT]", r"SHA256:[0-9a-f]{64}\b"),
         ("[ACCESSKEY]", r"\b[A-Z2-7]{20}\b"),
         ("[KEYID]", r"\b[0-9a-f]{40}(2e76(3[0-9])+)?\b|(%[0-9A-F]{2}){20}"),
