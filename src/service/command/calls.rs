@@ -1,5 +1,6 @@
 //! The calls. Each row has the name and the arguments of a request, the type of its answer, and what is done where the
 //! token is. An argument that is added later has to be an `Option`, because older commands do not send it.
+//! The quoted names are the wire protocol and never change; the Rust names before them may.
 
 use super::types::{Hosts, Rules, User};
 use crate::config::RemoteSlot;
@@ -91,7 +92,7 @@ impl Session {
 }
 
 macro_rules! calls {
-    ($($(#[$meta:meta])* fn $name:ident($($argument:ident: $kind:ty),*) -> $answer:ty = |$here:ident| $work:expr;)*) => {
+    ($($(#[$meta:meta])* fn $name:ident as $wire:literal($($argument:ident as $field:literal: $kind:ty),*) -> $answer:ty = |$here:ident| $work:expr;)*) => {
         impl Session {
             $($(#[$meta])*
             pub fn $name(&self, $($argument: impl Into<$kind>),*) -> Result<$answer> {
@@ -100,7 +101,7 @@ macro_rules! calls {
                     #[cfg(unix)]
                     Session::Near(near) => here::$name(near, $($argument),*),
                     Session::Far(far) => {
-                        far.ask(stringify!($name), &[$((stringify!($argument), &$argument as &dyn Field)),*])
+                        far.ask($wire, &[$(($field, &$argument as &dyn Field)),*])
                     }
                 }
             })*
@@ -118,8 +119,8 @@ macro_rules! calls {
             /// Runs the call with this name for a client. Fails if the name or an argument is unknown or makes no sense.
             pub fn answer(&self, name: &str, arguments: &mut Fields<'_>) -> Read<Result<Box<dyn Field>>> {
                 match name {
-                    $(stringify!($name) => {
-                        $(let $argument = arguments.take(stringify!($argument))?;)*
+                    $($wire => {
+                        $(let $argument = arguments.take($field)?;)*
                         arguments.end()?;
                         Ok(here::$name(self, $($argument),*).map(|answer| Box::new(answer) as Box<dyn Field>))
                     })*
@@ -132,78 +133,78 @@ macro_rules! calls {
 
 calls! {
     /// What C_GetTokenInfo tells. Needs no token that is initialised.
-    fn info() -> Info = |here| here.token()?.info();
+    fn info as "info"() -> Info = |here| here.token()?.info();
 
     /// What a command has to know of the slot's configuration.
-    fn rules() -> Rules = |here| here.rules();
+    fn rules as "rules"() -> Rules = |here| here.rules();
 
     /// This host, and the others that have the token.
-    fn hosts() -> Hosts = |here| Hosts::of(here.token()?);
+    fn hosts as "hosts"() -> Hosts = |here| Hosts::of(here.token()?);
 
     /// The user with this name. `None` also for somebody as whom this client may not log in.
-    fn user(name: String) -> Option<User> = |here| here.user(&name);
+    fn user as "user"(name as "name": String) -> Option<User> = |here| here.user(&name);
 
     /// Who acts if nobody is named: the slot's default user or officer, or the only one. `None` if this client may log
     /// in as nobody of this role.
-    fn usual_user(role: Role) -> Option<String> = |here| here.usual_user(role);
+    fn usual_user as "usual_user"(role as "role": Role) -> Option<String> = |here| here.usual_user(role);
 
     /// Tells if this client may log in as somebody else of this role.
-    fn has_others(name: String, role: Role) -> bool = |here| {
+    fn has_others as "has_others"(name as "name": String, role as "role": Role) -> bool = |here| {
         Ok(here.admitted()?.iter().any(|user| user.role == role && user.name != name))
     };
 
-    fn logged_in() -> Option<User> = |here| {
+    fn logged_in as "logged_in"() -> Option<User> = |here| {
         Ok(here.login()?.map(|login| User { name: login.name.clone(), role: login.role }))
     };
 
-    fn login(role: Role, name: String, password: Secret) -> () = |here| {
+    fn login as "login"(role as "role": Role, name as "name": String, password as "password": Secret) -> () = |here| {
         let kind = if role == Role::Officer { CKU_SO } else { CKU_USER };
         here.library.login(here.session()?, kind, Some(&name), &password)
     };
 
     /// Gives the password of who is logged in for the operation that was just started. Keys with
     /// CKA_ALWAYS_AUTHENTICATE wait for it.
-    fn confirm(password: Secret) -> () = |here| here.confirm(&password);
+    fn confirm as "confirm"(password as "password": Secret) -> () = |here| here.confirm(&password);
 
-    fn logout() -> () = |here| here.library.logout(here.session()?);
+    fn logout as "logout"() -> () = |here| here.library.logout(here.session()?);
 
     /// Handles of all matching objects that the user may see.
-    fn find(template: Template) -> Vec<Handle> = |here| here.run(|token, access| token.find(access, &template));
+    fn find as "find"(template as "template": Template) -> Vec<Handle> = |here| here.run(|token, access| token.find(access, &template));
 
     /// One answer for each attribute, in the order of `kinds`.
-    fn attributes(object: Handle, kinds: Vec<AttributeType>) -> Answers = |here| {
+    fn attributes as "attributes"(object as "object": Handle, kinds as "kinds": Vec<AttributeType>) -> Answers = |here| {
         here.run(|token, access| token.attributes(access, object, &kinds))
     };
 
     /// A part of what [`Session::list`] returns.
-    fn page(template: Template, kinds: Vec<AttributeType>, after: Id, most: usize) -> Page = |here| {
+    fn page as "page"(template as "template": Template, kinds as "kinds": Vec<AttributeType>, after as "after": Id, most as "most": usize) -> Page = |here| {
         here.run(|token, access| token.list(access, &template, &kinds, (after, most.min(here.page))))
     };
 
-    fn modify(object: Handle, changes: Template) -> () = |here| {
+    fn modify as "modify"(object as "object": Handle, changes as "changes": Template) -> () = |here| {
         here.run(|token, access| token.modify(access, object, changes))
     };
 
     /// Makes objects that belong together, all or none. `None`, and none is made, if one of `absent` is there.
-    fn create(objects: Vec<Template>, absent: Vec<Template>) -> Option<Vec<Handle>> = |here| {
+    fn create as "create"(objects as "objects": Vec<Template>, absent as "absent": Vec<Template>) -> Option<Vec<Handle>> = |here| {
         here.unless_there(&absent, || here.library.create_objects(here.session()?, objects))
     };
 
     /// Destroys objects, all or none.
-    fn destroy(objects: Vec<Handle>) -> () = |here| here.run(|token, access| token.destroy_all(access, &objects));
+    fn destroy as "destroy"(objects as "objects": Vec<Handle>) -> () = |here| here.run(|token, access| token.destroy_all(access, &objects));
 
-    fn generate_key(mechanism: &'static Mechanism, template: Template) -> Handle = |here| {
+    fn generate_key as "generate_key"(mechanism as "mechanism": &'static Mechanism, template as "template": Template) -> Handle = |here| {
         here.library.generate_key(here.session()?, mechanism, Params::None, template)
     };
 
     /// Returns the public and the private key.
-    fn generate_key_pair(
-        mechanism: &'static Mechanism, public: Template, private: Template
+    fn generate_key_pair as "generate_key_pair"(
+        mechanism as "mechanism": &'static Mechanism, public as "public": Template, private as "private": Template
     ) -> (Handle, Handle) = |here| {
         here.library.generate_key_pair(here.session()?, mechanism, Params::None, public, private)
     };
 
-    fn wrap_key(mechanism: &'static Mechanism, params: Params, wrapping: Handle, key: Handle) -> Vec<u8> = |here| {
+    fn wrap_key as "wrap_key"(mechanism as "mechanism": &'static Mechanism, params as "params": Params, wrapping as "wrapping": Handle, key as "key": Handle) -> Vec<u8> = |here| {
         let session = here.session()?;
         here.filled(|output| {
             here.library.wrap_key(session, KeyToWrap { mechanism, by: wrapping, key }, params.clone(), output).map(drop)
@@ -211,96 +212,96 @@ calls! {
     };
 
     /// `None`, and no key is made, if one of `absent` is there.
-    fn unwrap_key(
-        mechanism: &'static Mechanism, params: Params, unwrapping: Handle, wrapped: Vec<u8>, template: Template,
-        absent: Vec<Template>
+    fn unwrap_key as "unwrap_key"(
+        mechanism as "mechanism": &'static Mechanism, params as "params": Params, unwrapping as "unwrapping": Handle, wrapped as "wrapped": Vec<u8>, template as "template": Template,
+        absent as "absent": Vec<Template>
     ) -> Option<Handle> = |here| {
         here.unless_there(&absent, || {
             here.library.unwrap_key(here.session()?, NewKey { mechanism, params, template }, unwrapping, &wrapped)
         })
     };
 
-    fn share(key: Handle, names: Vec<String>) -> () = |here| here.run(|token, access| token.share(access, key, &names));
+    fn share as "share"(key as "key": Handle, names as "names": Vec<String>) -> () = |here| here.run(|token, access| token.share(access, key, &names));
 
-    fn unshare(key: Handle, names: Vec<String>) -> () = |here| {
+    fn unshare as "unshare"(key as "key": Handle, names as "names": Vec<String>) -> () = |here| {
         here.run(|token, access| token.unshare(access, key, &names))
     };
 
-    fn transfer(key: Handle, to: String) -> () = |here| here.run(|token, access| token.transfer(access, key, &to));
+    fn transfer as "transfer"(key as "key": Handle, to as "to": String) -> () = |here| here.run(|token, access| token.transfer(access, key, &to));
 
     /// Trusts a secret key that only its user sees, or trusts it no more.
-    fn trust(key: Id, trusted: bool) -> () = |here| here.run(|token, access| token.trust(access, key, trusted));
+    fn trust as "trust"(key as "key": Id, trusted as "trusted": bool) -> () = |here| here.run(|token, access| token.trust(access, key, trusted));
 
-    fn public_halves(key: Handle) -> Vec<Handle> = |here| {
+    fn public_halves as "public_halves"(key as "key": Handle) -> Vec<Handle> = |here| {
         here.run(|token, access| token.public_halves_of(access, key))
     };
 
-    fn versions(key: Handle) -> Vec<Handle> = |here| here.run(|token, access| token.versions(access, key));
+    fn versions as "versions"(key as "key": Handle) -> Vec<Handle> = |here| here.run(|token, access| token.versions(access, key));
 
     /// The versions that a change of this one is meant for, itself included.
-    fn meant_versions(key: Handle) -> Vec<Handle> = |here| {
+    fn meant_versions as "meant_versions"(key as "key": Handle) -> Vec<Handle> = |here| {
         here.run(|token, access| token.meant_versions(access, key))
     };
 
     /// From now on, changes mean the one version of a key that they name.
-    fn change_one_version() -> () = |here| {
+    fn change_one_version as "change_one_version"() -> () = |here| {
         here.run(|token, access| { token.change_one_version(access.session); Ok(()) })
     };
 
-    fn predecessor(key: Handle) -> Option<Handle> = |here| here.run(|token, access| token.predecessor(access, key));
+    fn predecessor as "predecessor"(key as "key": Handle) -> Option<Handle> = |here| here.run(|token, access| token.predecessor(access, key));
 
-    fn successor(key: Handle) -> Option<Handle> = |here| here.run(|token, access| token.successor(access, key));
+    fn successor as "successor"(key as "key": Handle) -> Option<Handle> = |here| here.run(|token, access| token.successor(access, key));
 
-    fn is_certified(key: Handle) -> bool = |here| here.run(|token, access| token.is_certified(access, key));
+    fn is_certified as "is_certified"(key as "key": Handle) -> bool = |here| here.run(|token, access| token.is_certified(access, key));
 
     /// Succeeds where a certificate that is not valid today finishes no rotation. Older services lack this call.
-    fn checks_certificate_dates() -> () = |here| here.token().map(drop);
+    fn checks_certificate_dates as "checks_certificate_dates"() -> () = |here| here.token().map(drop);
 
-    fn rotate(key: Handle) -> Rotated = |here| here.run(|token, access| token.rotate(access, key));
+    fn rotate as "rotate"(key as "key": Handle) -> Rotated = |here| here.run(|token, access| token.rotate(access, key));
 
     /// As `rotate`, for a key that is not suspected to be compromised. Older services lack this call.
-    fn rotate_routinely(key: Handle) -> Rotated = |here| {
+    fn rotate_routinely as "rotate_routinely"(key as "key": Handle) -> Rotated = |here| {
         here.run(|token, access| token.rotate_routinely(access, key))
     };
 
-    fn prepare_rotation(key: Handle) -> Rotated = |here| {
+    fn prepare_rotation as "prepare_rotation"(key as "key": Handle) -> Rotated = |here| {
         here.run(|token, access| token.prepare_rotation(access, key))
     };
 
-    fn finish_rotation(key: Handle) -> Rotated = |here| {
+    fn finish_rotation as "finish_rotation"(key as "key": Handle) -> Rotated = |here| {
         here.run(|token, access| token.finish_rotation(access, key))
     };
 
     /// Starts an operation; `key` is `None` for a digest. Returns the IV of an encryption if the token made one.
-    fn start(
-        purpose: Purpose, mechanism: &'static Mechanism, params: Params, key: Option<Handle>
+    fn start as "start"(
+        purpose as "purpose": Purpose, mechanism as "mechanism": &'static Mechanism, params as "params": Params, key as "key": Option<Handle>
     ) -> Option<Vec<u8>> = |here| here.start(purpose, mechanism, params, key);
 
-    fn one_shot(purpose: Purpose, data: Vec<u8>) -> Vec<u8> = |here| {
+    fn one_shot as "one_shot"(purpose as "purpose": Purpose, data as "data": Vec<u8>) -> Vec<u8> = |here| {
         let session = here.session()?;
         here.filled(|output| here.library.one_shot(session, purpose, &data, output))
     };
 
-    fn update(purpose: Purpose, part: Vec<u8>) -> Vec<u8> = |here| here.update(purpose, &part);
+    fn update as "update"(purpose as "purpose": Purpose, part as "part": Vec<u8>) -> Vec<u8> = |here| here.update(purpose, &part);
 
     /// Verifies a part of a ciphertext that comes twice, or at the end its tag: [`Library::check`].
-    fn check(part: Vec<u8>, is_tag: bool) -> () = |here| here.library.check(here.session()?, &part, is_tag);
+    fn check as "check"(part as "part": Vec<u8>, is_tag as "is_tag": bool) -> () = |here| here.library.check(here.session()?, &part, is_tag);
 
-    fn end(purpose: Purpose) -> Vec<u8> = |here| {
+    fn end as "end"(purpose as "purpose": Purpose) -> Vec<u8> = |here| {
         let session = here.session()?;
         here.filled(|output| here.library.finish(session, purpose, output))
     };
 
-    fn verify_whole(data: Vec<u8>, signature: Vec<u8>) -> () = |here| {
+    fn verify_whole as "verify_whole"(data as "data": Vec<u8>, signature as "signature": Vec<u8>) -> () = |here| {
         here.library.verify(here.session()?, &data, &signature)
     };
 
-    fn verify_update(part: Vec<u8>) -> () = |here| {
+    fn verify_update as "verify_update"(part as "part": Vec<u8>) -> () = |here| {
         here.library.verify_update(here.session()?, Purpose::Verify, &part)
     };
 
-    fn verify_end(signature: Vec<u8>) -> () = |here| here.library.verify_final(here.session()?, &signature);
+    fn verify_end as "verify_end"(signature as "signature": Vec<u8>) -> () = |here| here.library.verify_final(here.session()?, &signature);
 
     /// Whether the user made a private object, and nobody else can have put it there.
-    fn is_own(object: Handle) -> bool = |here| here.run(|token, access| token.is_own(access, object));
+    fn is_own as "is_own"(object as "object": Handle) -> bool = |here| here.run(|token, access| token.is_own(access, object));
 }

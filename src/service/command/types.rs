@@ -37,36 +37,36 @@ pub struct Hosts {
 
 /// Types that are sent as their fields.
 macro_rules! records {
-    ($($type:ident { $($field:ident),+ })+) => {$(
+    ($($type:ident { $($field:ident as $wire:literal),+ })+) => {$(
         impl Field for $type {
             fn write(&self, to: &mut Writer) {
-                to.fields(&[$((stringify!($field), &self.$field as &dyn Field)),+]);
+                to.fields(&[$(($wire, &self.$field as &dyn Field)),+]);
             }
             fn read(from: &mut Reader<'_>) -> Read<Self> {
                 let mut fields = Fields::read(from)?;
-                Ok($type { $($field: fields.take(stringify!($field))?),+ })
+                Ok($type { $($field: fields.take($wire)?),+ })
             }
         }
     )+};
 }
 
 records! {
-    User { name, role }
-    Hosts { name, is_cut_off, keys }
-    Rules { max_failures, token_ivs }
-    Info { label, serial, flags, min_pin_length, max_pin_length }
-    Rotated { key, public, version }
-    Page { rows, looked, last, more }
+    User { name as "name", role as "role" }
+    Hosts { name as "name", is_cut_off as "is_cut_off", keys as "keys" }
+    Rules { max_failures as "max_failures", token_ivs as "token_ivs" }
+    Info { label as "label", serial as "serial", flags as "flags", min_pin_length as "min_pin_length", max_pin_length as "max_pin_length" }
+    Rotated { key as "key", public as "public", version as "version" }
+    Page { rows as "rows", looked as "looked", last as "last", more as "more" }
 }
 
 /// Types that are sent as the word for one of their variants, with its fields. Other variants are never sent.
 macro_rules! variants {
-    ($($type:ident { $($word:literal = $variant:ident { $($field:tt: $name:ident),* })+ })+) => {$(
+    ($($type:ident { $($word:literal = $variant:ident { $($field:tt: $name:ident as $wire:literal),* })+ })+) => {$(
         impl Field for $type {
             fn write(&self, to: &mut Writer) {
                 match self {
                     $($type::$variant { $($field: $name),* } => {
-                        to.fields(&[("kind", &$word.to_owned() as &dyn Field) $(, (stringify!($name), $name))*]);
+                        to.fields(&[("kind", &$word.to_owned() as &dyn Field) $(, ($wire, $name))*]);
                     })+
                     #[allow(unreachable_patterns)]
                     _ => to.fields(&[]),
@@ -76,7 +76,7 @@ macro_rules! variants {
                 let mut fields = Fields::read(from)?;
                 let kind: String = fields.take("kind")?;
                 let read = match &*kind {
-                    $($word => $type::$variant { $($field: fields.take(stringify!($name))?),* },)+
+                    $($word => $type::$variant { $($field: fields.take($wire)?),* },)+
                     _ => return Err(Fault::Unknown(kind)),
                 };
                 fields.end()?;
@@ -100,17 +100,17 @@ variants! {
     }
     Params {
         "none" = None {}
-        "iv" = Iv { 0: iv }
-        "mac-length" = MacLength { 0: length }
-        "pss" = Pss { hash: hash, mgf: mgf, salt_length: salt_length }
-        "oaep" = Oaep { hash: hash, mgf: mgf, label: label }
-        "rsa-aes" = RsaAes { key_bits: key_bits, hash: hash, mgf: mgf, label: label }
-        "ctr" = Ctr { counter_bits: counter_bits, block: block }
-        "gcm" = Gcm { iv: iv, aad: aad, tag_bits: tag_bits }
-        "ccm" = Ccm { data_length: data_length, nonce: nonce, aad: aad, tag_length: tag_length }
-        "chacha20" = ChaCha20 { block: block, nonce: nonce }
-        "chacha20-poly1305" = ChaCha20Poly1305 { nonce: nonce, aad: aad }
-        "sign-context" = SignContext { deterministic: deterministic, context: context, hash: hash }
+        "iv" = Iv { 0: iv as "iv" }
+        "mac-length" = MacLength { 0: length as "length" }
+        "pss" = Pss { hash: hash as "hash", mgf: mgf as "mgf", salt_length: salt_length as "salt_length" }
+        "oaep" = Oaep { hash: hash as "hash", mgf: mgf as "mgf", label: label as "label" }
+        "rsa-aes" = RsaAes { key_bits: key_bits as "key_bits", hash: hash as "hash", mgf: mgf as "mgf", label: label as "label" }
+        "ctr" = Ctr { counter_bits: counter_bits as "counter_bits", block: block as "block" }
+        "gcm" = Gcm { iv: iv as "iv", aad: aad as "aad", tag_bits: tag_bits as "tag_bits" }
+        "ccm" = Ccm { data_length: data_length as "data_length", nonce: nonce as "nonce", aad: aad as "aad", tag_length: tag_length as "tag_length" }
+        "chacha20" = ChaCha20 { block: block as "block", nonce: nonce as "nonce" }
+        "chacha20-poly1305" = ChaCha20Poly1305 { nonce: nonce as "nonce", aad: aad as "aad" }
+        "sign-context" = SignContext { deterministic: deterministic as "deterministic", context: context as "context", hash: hash as "hash" }
     }
 }
 
@@ -154,13 +154,33 @@ impl Field for &'static Mechanism {
     }
 }
 
+const fn wire_name(hash: Hash) -> &'static str {
+    match hash {
+        Hash::Sha1 => "Sha1",
+        Hash::Sha224 => "Sha224",
+        Hash::Sha256 => "Sha256",
+        Hash::Sha384 => "Sha384",
+        Hash::Sha512 => "Sha512",
+        Hash::Sha512_224 => "Sha512_224",
+        Hash::Sha512_256 => "Sha512_256",
+        Hash::Sha3_224 => "Sha3_224",
+        Hash::Sha3_256 => "Sha3_256",
+        Hash::Sha3_384 => "Sha3_384",
+        Hash::Sha3_512 => "Sha3_512",
+        Hash::Blake2b160 => "Blake2b160",
+        Hash::Blake2b256 => "Blake2b256",
+        Hash::Blake2b384 => "Blake2b384",
+        Hash::Blake2b512 => "Blake2b512",
+    }
+}
+
 impl Field for Hash {
     fn write(&self, to: &mut Writer) {
-        to.text(&format!("{self:?}"));
+        to.text(wire_name(*self));
     }
     fn read(from: &mut Reader<'_>) -> Read<Self> {
         let name = from.text()?;
-        let found = Hash::ALL.into_iter().find(|hash| format!("{hash:?}") == name);
+        let found = Hash::ALL.into_iter().find(|hash| wire_name(*hash) == name);
         found.ok_or_else(|| Fault::Unknown(name.to_owned()))
     }
 }
