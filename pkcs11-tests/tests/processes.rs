@@ -1,4 +1,5 @@
-//! Many processes, and some that die: a C program that forks, two writers on one file, kill -9 at any moment.
+//! Multi-process tests: a C program that forks, two writers on one token file, and writers killed with SIGKILL at
+//! varying moments.
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{bytes, number, yes};
@@ -37,7 +38,7 @@ fn the_header_is_cplusplus_too() {
     assert!(built.success());
 }
 
-/// Starts this test program again, in one of the roles.
+/// Builds a command that runs this test binary as a child process, executing only the ignored test `role`.
 fn again(role: &str, config: &Path) -> Command {
     let mut command = Command::new(std::env::current_exe().expect("this program"));
     command.args(["--exact", role, "--ignored", "--nocapture", "--test-threads=1"]);
@@ -55,7 +56,8 @@ fn token_key(module: &Module, session: CK_SESSION_HANDLE, label: &str) -> CK_OBJ
     module.generate(session, CKM_AES_KEY_GEN, &key).expect("token key")
 }
 
-/// A role: makes keys for ever, and prints each one's name when it is made.
+/// Child process: generates keys (endlessly, unless `ROUNDS` is set) and destroys every third. Prints each key's label
+/// after it is created or destroyed.
 #[test]
 #[ignore = "a role of the tests below"]
 fn role_writer() {
@@ -75,7 +77,7 @@ fn role_writer() {
     }
 }
 
-/// What a writer printed: the last state of each key.
+/// Parses a writer's output into the last reported state of each key: whether it exists, and its label.
 fn said(output: &str) -> Vec<(bool, String)> {
     let mut words: Vec<(bool, String)> = Vec::new();
     for line in output.lines() {
@@ -120,7 +122,7 @@ fn two_writers_and_a_reader_share_the_file() {
         let found = module.find(session, &[bytes(CKA_LABEL, label.as_bytes())]).expect("find");
         assert_eq!(found.len(), usize::from(*there), "{label}");
     }
-    // A key that another process destroys is gone for a running one within 100 ms.
+    // A key that another process destroys becomes invalid in this process within 100 ms.
     let key = token_key(&module, session, "shared");
     let mut mechanism = CK_MECHANISM { mechanism: CKM_AES_ECB, pParameter: null_mut(), ulParameterLen: 0 };
     assert_eq!(call!(module, C_EncryptInit, session, &mut mechanism, key), CKR_OK);
@@ -144,7 +146,8 @@ fn role_destroyer() {
     module.destroy(session, found[0]).expect("destroy");
 }
 
-/// kill -9 at many moments: everything that the writers reported is done, and nothing is half done.
+/// Kills writers with SIGKILL at varying moments, then checks that every change they reported is durable and none is
+/// partially applied.
 fn killed_writers(module: &Module) {
     let (_folder, config) = cheap_config();
     make_token(module, &config);

@@ -1,5 +1,5 @@
-//! What real programs do, one named test each: what they leave in unused fields, what they ask for, and what they
-//! send.
+//! Regression tests for the quirks of real PKCS#11 applications: garbage in unused fields, unusual length queries, and
+//! unusual encodings.
 
 use cryptoki_sys::*;
 use pkcs11_tests::cloudhsm::{CLOUDHSM_EDDSA, CLOUDHSM_ML_DSA_PAIR};
@@ -12,7 +12,8 @@ fn start() -> (&'static Fixture, CK_SESSION_HANDLE) {
     (fixture(), fixture().open())
 }
 
-/// A mechanism without a parameter, with random values from the stack in the other fields.
+/// Returns three variants of a parameterless mechanism whose pointer and length fields hold garbage, as uninitialised
+/// stack memory would.
 fn noisy(kind: CK_MECHANISM_TYPE) -> [CK_MECHANISM; 3] {
     let of = |address: usize, length| CK_MECHANISM {
         mechanism: kind,
@@ -22,7 +23,8 @@ fn noisy(kind: CK_MECHANISM_TYPE) -> [CK_MECHANISM; 3] {
     [of(0x1234, 77), of(0, CK_ULONG::MAX), of(usize::MAX, 0)]
 }
 
-/// PowerDNS and openCryptoki's tests set a mechanism's number and no other field.
+/// PowerDNS and openCryptoki's tests set only the mechanism type, and leave the other fields of `CK_MECHANISM`
+/// uninitialised.
 #[test]
 fn fields_of_a_mechanism_without_a_parameter_are_ignored() {
     let (at, session) = start();
@@ -78,7 +80,7 @@ fn fields_of_a_mechanism_without_a_parameter_are_ignored() {
         );
         ok("encapsulate", kem);
         let _ = ed;
-        // An optional parameter is left out if its pointer is NULL, whatever its length says.
+        // An optional parameter counts as absent if its pointer is NULL, whatever its length field says.
         let mut bare =
             CK_MECHANISM { mechanism: CKM_AES_KEY_WRAP, pParameter: null_mut(), ulParameterLen: 99 };
         room = 2000;
@@ -89,7 +91,8 @@ fn fields_of_a_mechanism_without_a_parameter_are_ignored() {
     }
 }
 
-/// pkcs11-provider passes the same key in both places when OpenSSL copies a running signature.
+/// pkcs11-provider passes the same key as both encryption key and authentication key when OpenSSL copies an active
+/// signing operation.
 #[test]
 fn a_state_takes_its_key_in_both_places() {
     let (at, session) = start();
@@ -109,7 +112,8 @@ fn a_state_takes_its_key_in_both_places() {
     }
 }
 
-/// Calls like PyKCS11: it asks for the length, allocates that much, and passes NULL if the length is 0.
+/// Calls `step` as PyKCS11 does: queries the output length, allocates exactly that much, and passes NULL if the length
+/// is 0.
 fn asked(mut step: impl FnMut(*mut CK_BYTE, &mut CK_ULONG) -> CK_RV) -> Result<Vec<u8>> {
     let mut length = 0;
     check(step(null_mut(), &mut length))?;
@@ -153,7 +157,7 @@ fn whoever_allocates_what_was_answered_loses_no_data() {
             assert_eq!(opened, plain, "{kind:#x} in parts of {part}");
         }
     }
-    // A tag over no data is verified all the same.
+    // The GCM tag is verified even if the plaintext is empty.
     let mut gcm = mechanism(CKM_AES_GCM);
     check(call!(module, C_DecryptInit, session, &mut gcm, key)).expect("C_DecryptInit");
     let forged = [0u8; 16].as_mut_ptr();
@@ -161,7 +165,7 @@ fn whoever_allocates_what_was_answered_loses_no_data() {
     assert_eq!(whole, Err(CKR_ENCRYPTED_DATA_INVALID));
 }
 
-/// pdnsutil writes 65537 in four bytes.
+/// pdnsutil encodes 65537 in four bytes, with a leading zero.
 #[test]
 fn big_integers_are_numbers() {
     let (at, session) = start();
@@ -212,7 +216,7 @@ fn sizes_of_rsa_keys_are_made_or_refused_by_one_code() {
     assert_eq!(at.module.attribute(session, key, CKA_MODULUS).map(|modulus| modulus.len()), Ok(272));
 }
 
-/// OpenSC 0.23 writes the name of the curve with a length that is one too great.
+/// OpenSC 0.23 encodes the curve name with a DER length that is too large by one.
 #[test]
 fn x25519_by_the_name_of_debian_12s_pkcs11_tool() {
     let (at, session) = start();
@@ -225,7 +229,7 @@ fn x25519_by_the_name_of_debian_12s_pkcs11_tool() {
     assert!(make(b"\x13\x0ccurve25519").is_err());
 }
 
-/// The numbers in AWS CloudHSM's header, and its way to make Ed25519 keys.
+/// Uses the vendor mechanism numbers from AWS CloudHSM's header, and CloudHSM's way of generating Ed25519 keys.
 #[test]
 fn cloudhsm_makes_ed25519_and_ml_dsa_keys_so() {
     let (at, session) = start();

@@ -1,5 +1,5 @@
-//! How programs begin: what they pass to C_Initialize and C_InitToken, and what they read about the token before a
-//! login.
+//! Tests the start-up quirks of real applications: what they pass to `C_Initialize` and `C_InitToken`, and what they
+//! read from the token before logging in.
 
 use cryptoki_sys::*;
 use pkcs11_tests::alone::Alone;
@@ -7,7 +7,7 @@ use pkcs11_tests::keys::{P256, bytes, no, number, yes};
 use pkcs11_tests::{SO_PIN, call, check};
 use std::ptr::{null_mut, without_provenance_mut};
 
-/// Some programs leave a number where the string's address belongs.
+/// Some programs leave an arbitrary integer in `pReserved`, where the module expects the address of a string.
 #[test]
 fn a_reserved_argument_that_is_no_string_is_refused() {
     let at = Alone::new();
@@ -27,8 +27,8 @@ fn a_label_ends_at_its_first_zero_byte() {
     let at = Alone::new();
     at.module.initialize(&at.config).expect("C_Initialize");
     let mut info = CK_TOKEN_INFO::default();
-    // Behind the first zero there may be other text, or bytes that are no text. The last label has no zero, and is
-    // shown whole.
+    // The first NUL byte may be followed by other text or by invalid UTF-8. The last label has no NUL byte, and is kept
+    // in full.
     for (label, shown) in [
         (&b"short\0and what the stack held\xff\xfe"[..], "short"),
         (b"short\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0", "short"),
@@ -43,8 +43,8 @@ fn a_label_ends_at_its_first_zero_byte() {
     }
 }
 
-/// NSS relies on CKP_PUBLIC_CERTIFICATES_TOKEN. With that profile, it would not find client certificates whose keys
-/// keytool made.
+/// NSS relies on `CKP_PUBLIC_CERTIFICATES_TOKEN`. If the token always advertised that profile, NSS would not find
+/// client certificates whose keys were created by keytool.
 #[test]
 fn the_profile_of_public_certificates_is_shown_while_it_is_true() {
     let at = Alone::with_token();

@@ -1,13 +1,13 @@
-//! Tests whether what owners do to their keys holds: random sequences of their commands on real tokens. After each
-//! command, every user tries every key on all data, and in operations that began before. A small model says what each of them
-//! may do (`src/promises/model.rs`, which is the page to review).
+//! Model-based tests of access control: random sequences of key owners' commands run on real tokens. After each
+//! command, every user tries every key on all data, both in new operations and in operations that began earlier. A
+//! small model predicts what each user may do (`src/promises/model.rs`, which is the file to review).
 //!
 //! A second kind of sequence adds certificates, restores, locks and AWS KMS, and checks the invariants of
 //! `src/promises/invariants/checks.rs` after each step.
 //!
-//! A failure prints the shortest sequence that shows it, as commands for a shell. `PROMISES=10` plays ten times as many
-//! sequences, and `PROMISES_SEED` is the first one's seed. To look past known faults, name their rules in `PROMISES_LEAVE_OUT`:
-//! `OperationsEnd,AllAreShared` (`src/promises/rules.rs`).
+//! A failure prints the shortest sequence that reproduces it, as shell commands. `PROMISES=10` runs ten times as many
+//! sequences, and `PROMISES_SEED` is the seed of the first. To skip known bugs, name their rules in
+//! `PROMISES_LEAVE_OUT`: `OperationsEnd,AllAreShared` (`src/promises/rules.rs`).
 
 use pkcs11_tests::promises::commands::Step;
 use pkcs11_tests::promises::house::House;
@@ -19,21 +19,21 @@ use pkcs11_tests::promises::search::{self, search};
 use pkcs11_tests::promises::site::Fresh;
 use pkcs11_tests::promises::user;
 
-/// A role: a user.
+/// Child process: acts as one user.
 #[test]
 #[ignore = "a role of the tests below"]
 fn role_user() {
     user::play();
 }
 
-/// A role: a program that inspects the token or stays idle.
+/// Child process: a program that inspects the token or stays idle.
 #[test]
 #[ignore = "a role of the tests below"]
 fn role_program() {
     invariants::program::play();
 }
 
-/// The model of so many tokens, without the rules that somebody wants to look past.
+/// Returns the model for `tokens` tokens, without the rules named in `PROMISES_LEAVE_OUT`.
 fn model(tokens: usize) -> Model {
     let left_out = std::env::var("PROMISES_LEAVE_OUT").unwrap_or_default();
     Model::new(tokens, Relation::Clones, &Rule::named(&left_out))
@@ -59,8 +59,8 @@ fn what_is_done_to_a_key_holds_at_a_service() {
     search(vec![House::new(fresh.copies_at_service(), "role_user")], &model(1), 6);
 }
 
-/// For each kind of fault there is a sequence after which a model without the rule expects something else. There the
-/// token does what the whole model says, so the fault would be noticed.
+/// Mutation check: for each rule there is a sequence after which a model without that rule predicts a different result.
+/// On that sequence the token matches the full model, so a violation of the rule would be detected.
 #[test]
 fn each_breach_would_be_seen() {
     let (one, two) = (Fresh::new(1), Fresh::new(2));

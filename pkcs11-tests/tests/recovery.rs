@@ -1,4 +1,5 @@
-//! C_SignRecover and C_VerifyRecover: the data can be recovered from a signature, and from nothing else.
+//! Tests `C_SignRecover` and `C_VerifyRecover`: the data can be recovered from a valid signature, and from nothing
+//! else.
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{Attribute, P256, Pair, bytes, no, number, template, yes};
@@ -7,11 +8,11 @@ use pkcs11_tests::{Fixture, PIN, Result, call, check, fixture};
 use std::process::Command;
 use std::ptr::null_mut;
 
-/// A function that takes bytes in and gives bytes out.
+/// A PKCS#11 function with one input buffer and one output buffer.
 type Transform =
     unsafe extern "C" fn(CK_SESSION_HANDLE, *mut CK_BYTE, CK_ULONG, *mut CK_BYTE, *mut CK_ULONG) -> CK_RV;
 
-/// A session for one test, and a key pair with all uses.
+/// A session for one test, and an RSA key pair with all usage flags.
 struct Run {
     at: &'static Fixture,
     session: CK_SESSION_HANDLE,
@@ -43,7 +44,8 @@ impl Run {
         unsafe { (*self.at.module.list).C_VerifyRecover }.expect("C_VerifyRecover")
     }
 
-    /// The result in `room` bytes, or the error and the length that was asked for.
+    /// Calls `function` with an output buffer of `capacity` bytes. Returns the output, or the error code and the
+    /// reported length.
     fn give(
         &self,
         function: Transform,
@@ -80,7 +82,7 @@ impl Run {
         self.give(self.verify_function(), signature, 256).map_err(|(code, _)| code)
     }
 
-    /// C_Sign, in one piece.
+    /// Signs with a single-part `C_Sign`.
     fn plain_sign(&self, kind: CK_MECHANISM_TYPE, data: &[u8]) -> Vec<u8> {
         let code = call!(self.at.module, C_SignInit, self.session, &mut mechanism(kind), self.pair.private);
         assert_eq!(code, CKR_OK);
@@ -113,7 +115,7 @@ fn mechanisms() -> Vec<(CK_MECHANISM_TYPE, bool)> {
     list.into_iter().map(|kind| (kind, flags(kind))).collect()
 }
 
-/// The data that a mechanism signs here. All of it is recovered.
+/// Returns the test data for a mechanism, chosen so that all of it is recovered.
 fn data(kind: CK_MECHANISM_TYPE) -> Vec<u8> {
     match kind {
         CKM_RSA_PKCS => vec![5; 51],
@@ -160,7 +162,7 @@ fn data_come_back_out_of_their_signature() {
     }
 }
 
-/// An error ends the operation, and nothing else.
+/// An error ends the operation, but leaves the session usable.
 #[test]
 fn what_is_no_signature_gives_nothing() {
     let run = Run::new();
@@ -193,7 +195,8 @@ fn what_is_no_signature_gives_nothing() {
         );
     }
     assert_eq!(run.sign(CKM_RSA_PKCS, run.pair.private, &[1; 246]), Err(CKR_DATA_LEN_RANGE));
-    // Any block can be signed raw, but only one with a signature's padding gives data.
+    // Any block can be signed with raw RSA, but data is recovered only from a block with valid PKCS#1 signature
+    // padding.
     let block =
         |start: &[u8], padding: usize| [start, &vec![0xff; padding], &[0], &vec![9; 253 - padding]].concat();
     for (start, padding, good) in
@@ -233,7 +236,7 @@ fn wrong_keys_parameters_and_states() {
         run.verify_init(mechanism(kind), pair.public).expect("one of each kind runs");
         assert_eq!(run.sign_init(mechanism(kind), pair.private), Err(CKR_OPERATION_ACTIVE));
         assert_eq!(run.verify_init(mechanism(kind), pair.public), Err(CKR_OPERATION_ACTIVE));
-        // These operations have no parts, and their state cannot be saved.
+        // These operations are single-part, and their state cannot be saved.
         let (byte, length) = (&mut [0u8; 256], &mut 256);
         let codes = [
             call!(module, C_SignUpdate, session, byte.as_mut_ptr(), 1),
@@ -243,7 +246,8 @@ fn wrong_keys_parameters_and_states() {
         ];
         assert_eq!(codes, [CKR_OPERATION_NOT_INITIALIZED; 4]);
         assert_eq!(call!(module, C_GetOperationState, session, null_mut(), length), CKR_STATE_UNSAVEABLE);
-        // NULL ends one, and then succeeds without one. C_SessionCancel ends the other.
+        // A NULL mechanism cancels the signing operation, and also succeeds when none is active. `C_SessionCancel`
+        // cancels the verification.
         assert_eq!(call!(module, C_SignRecoverInit, session, null_mut(), 0), CKR_OK);
         assert_eq!(call!(module, C_SignRecoverInit, session, null_mut(), 0), CKR_OK);
         assert_eq!(call!(module, C_SessionCancel, session, CKF_SIGN_RECOVER | CKF_VERIFY), CKR_OK);
@@ -268,12 +272,12 @@ fn wrong_keys_parameters_and_states() {
     }
 }
 
-/// A mechanism without a parameter, for calls that are refused before they look at it, or because it is missing.
+/// Returns a mechanism without a parameter, for calls that fail before reading the parameter or because it is missing.
 fn mechanism_of(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
     CK_MECHANISM { mechanism: kind, pParameter: null_mut(), ulParameterLen: 0 }
 }
 
-/// A public key in the form that SunPKCS11 makes, with these attributes for its use.
+/// Imports a public key with the template that SunPKCS11 uses, plus the given usage attributes.
 fn import(run: &Run, modulus: &[u8], exponent: &[u8], usage: &[Attribute]) -> CK_OBJECT_HANDLE {
     let own = [
         number(CKA_CLASS, CKO_PUBLIC_KEY),
@@ -308,7 +312,7 @@ fn a_key_recovers_what_it_verifies_unless_it_says_otherwise() {
     let ec = module.ec(session, P256);
     assert_eq!(read(ec.public, CKA_VERIFY_RECOVER), [0], "no mechanism could");
 
-    // A key signs with recovery only if that was asked for. It can be allowed later.
+    // `CKA_SIGN_RECOVER` is off unless the template sets it. It can be enabled later.
     let public = [number(CKA_MODULUS_BITS, 2048)];
     let plain = module.generate_pair(session, CKM_RSA_PKCS_KEY_PAIR_GEN, &public, &[]).expect("pair");
     assert_eq!((read(plain.private, CKA_SIGN), read(plain.private, CKA_SIGN_RECOVER)), (vec![1], vec![0]));
@@ -337,7 +341,7 @@ fn a_pin_for_each_use() {
     }
 }
 
-/// Runs openssl with these words.
+/// Runs openssl with space-separated arguments, and returns its standard output.
 fn openssl(run: &Run, words: &str) -> Vec<u8> {
     let ran = Command::new("openssl")
         .args(words.split(' '))
@@ -349,7 +353,7 @@ fn openssl(run: &Run, words: &str) -> Vec<u8> {
     ran.stdout
 }
 
-/// OpenSSL reads what the token signs, and the token what OpenSSL signs, with both paddings.
+/// OpenSSL recovers what the token signs, and vice versa, with both paddings.
 #[test]
 fn openssl_verifyrecover() {
     let run = Run::new();

@@ -166,7 +166,7 @@ fn program_under_test() {
     }
 }
 
-/// The comma-separated words of an environment variable.
+/// Returns the comma-separated values of an environment variable.
 fn list(variable: &str, default: &str) -> Vec<String> {
     let text = std::env::var(variable).unwrap_or_else(|_| default.to_owned());
     text.split(',').filter(|word| !word.is_empty()).map(str::to_owned).collect()

@@ -4,7 +4,7 @@
 
 #[cfg(windows)]
 #[allow(dead_code)]
-#[path = "../../src/windows/ksp/fields.rs"]
+#[path = "../../src/windows/fields.rs"]
 mod fields;
 
 #[cfg(windows)]

@@ -1,6 +1,6 @@
-//! One call for each vector, with a session and a key of its own. If it does what the vector says, its mechanism is
-//! noted: a test checks that no mechanism is without a vector. So a new runner uses these functions, or calls
-//! [`note`].
+//! Helpers that run one test vector each, in a fresh session with a fresh key. They record the mechanism of every
+//! successful call, so that a test can check that each mechanism has a vector. A new runner must therefore use these
+//! functions or call [`record_pass`].
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{Attribute, bytes, number, yes};
@@ -11,7 +11,7 @@ use std::sync::Mutex;
 
 static PASSED: Mutex<BTreeSet<CK_MECHANISM_TYPE>> = Mutex::new(BTreeSet::new());
 
-/// Notes a mechanism whose call succeeded.
+/// Records the mechanism as covered if the call succeeded, and returns the outcome unchanged.
 pub fn note<T>(kind: CK_MECHANISM_TYPE, outcome: Result<T>) -> Result<T> {
     if outcome.is_ok() {
         PASSED.lock().expect("no test failed").insert(kind);
@@ -28,14 +28,14 @@ pub fn plain(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
     CK_MECHANISM { mechanism: kind, pParameter: null_mut(), ulParameterLen: 0 }
 }
 
-/// A secret key with all uses that its type has.
+/// Returns the template of a secret key with all usage flags set.
 pub fn secret(key_type: CK_KEY_TYPE, value: &[u8]) -> Vec<Attribute> {
     let own = [number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, key_type), bytes(CKA_VALUE, value)];
     let usage = [CKA_ENCRYPT, CKA_DECRYPT, CKA_WRAP, CKA_UNWRAP, CKA_SIGN, CKA_VERIFY, CKA_DERIVE].map(yes);
     [&own[..], &usage].concat()
 }
 
-/// Runs something with a key, and destroys the key afterwards.
+/// Imports a key in a new session and calls `run` with it. Closing the session afterwards destroys the key.
 pub fn with_key<T>(
     key: &[Attribute],
     run: impl FnOnce(&Module, CK_SESSION_HANDLE, CK_OBJECT_HANDLE) -> Result<T>,
@@ -56,7 +56,7 @@ pub fn verify(key: &[Attribute], mut with: CK_MECHANISM, data: &[u8], signature:
     note(with.mechanism, outcome)
 }
 
-/// The signature or MAC of data; at most 50,000 bytes.
+/// Returns the signature or MAC of `data`, which may be up to 50,000 bytes long.
 pub fn sign(key: &[Attribute], mut with: CK_MECHANISM, data: &[u8]) -> Result<Vec<u8>> {
     let (mut out, mut length) = (vec![0; 50_000], 50_000);
     let (data, size) = (data.as_ptr().cast_mut(), data.len() as CK_ULONG);
@@ -85,7 +85,7 @@ pub fn crypt(encrypt: bool, mut with: CK_MECHANISM, key: &[Attribute], input: &[
     note(with.mechanism, outcome.map(|()| out))
 }
 
-/// The first bytes of a derived key.
+/// Derives a key of `length` bytes and returns its value.
 pub fn derive(with: CK_MECHANISM, key: &[Attribute], length: usize) -> Result<Vec<u8>> {
     let outcome =
         with_key(key, |module, session, key| module.derived_value(session, with, key, length as CK_ULONG));

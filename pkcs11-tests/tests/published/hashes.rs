@@ -1,4 +1,4 @@
-//! Hashes by their names in published files, with the mechanisms that use them.
+//! Maps the hash names in published test vector files to the mechanisms that use each hash.
 
 use cryptoki_sys::*;
 
@@ -11,11 +11,11 @@ pub struct Hash {
     pub ecdsa: CK_MECHANISM_TYPE,
     pub hmac: CK_MECHANISM_TYPE,
     pub hmac_general: CK_MECHANISM_TYPE,
-    /// Makes a key that is the digest of another.
+    /// The mechanism that derives a key by hashing another key.
     pub key_derivation: CK_MECHANISM_TYPE,
 }
 
-/// No mechanism has this number.
+/// Placeholder for a combination that has no mechanism.
 pub const NONE: CK_MECHANISM_TYPE = CK_MECHANISM_TYPE::MAX;
 
 macro_rules! hashes {

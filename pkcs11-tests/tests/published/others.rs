@@ -1,4 +1,4 @@
-//! Vectors that other tests use as well (`pkcs11_tests::vectors`).
+//! Runs the HSS and Diffie-Hellman test vectors, which are shared with other tests (`pkcs11_tests::vectors`).
 
 use super::calls::{derive, plain, verify};
 use crate::wycheproof::sample::Count;

@@ -13,16 +13,16 @@ use serde_json::Value;
 use std::collections::BTreeSet;
 use std::sync::LazyLock;
 
-/// Text of more words than this is a sentence, whose wording is not promised.
+/// Text with more words than this counts as a sentence, whose wording may change between releases.
 const MAX_WORDS_OF_VALUE: usize = 4;
 
-/// How the last line of a failure's message begins.
+/// The prefix of the last line of an error message.
 const ADVICE: &str = "What to do: ";
 
 static PKCS11_ERROR: LazyLock<Regex> = LazyLock::new(|| Regex::new(r"\bCKR_[A-Z_]+").expect("a pattern"));
 
-/// What a script would miss in today's output. Each difference quotes only the released output, so that its text does
-/// not depend on today's wording.
+/// Returns the changes in today's output that would break a script. Each difference quotes only the released output, so
+/// that its text does not depend on today's wording.
 pub fn differences(command: &str, released: &str, today: &str) -> Vec<String> {
     let ((released, old_code), (today, new_code)) = (split_exit_code(released), split_exit_code(today));
     if old_code != new_code {
@@ -49,7 +49,7 @@ pub fn differences(command: &str, released: &str, today: &str) -> Vec<String> {
             }
         }
     }
-    // A new check of `doctor` is like an added field. If it finds a fault, the exit code shows it.
+    // A new check of `doctor` counts as an added field. If it finds a problem, the exit code shows it.
     let lists_objects = released.lines().any(is_table_header) && !command.contains("doctor");
     if lists_objects && unmatched.len() > missing_lines {
         found.push("more rows".to_owned());
@@ -69,7 +69,7 @@ fn is_sentence(text: &str) -> bool {
     text.contains(' ') && (text.ends_with('.') || text.split(' ').count() > MAX_WORDS_OF_VALUE)
 }
 
-/// Whether a line is only for people.
+/// Returns whether a line is a human-readable message rather than data.
 fn is_message(line: &str) -> bool {
     let is_error = ["strongroom: ", "error: ", ADVICE].iter().any(|start| line.starts_with(start));
     is_error || json(line).is_none() && values(line).is_empty()
@@ -79,7 +79,8 @@ fn is_table_header(line: &str) -> bool {
     line.contains("  ") && line.chars().all(|letter| letter.is_ascii_uppercase() || letter == ' ')
 }
 
-/// The cells of a line, without sentences. An entry of the audit log loses its number, which each new event shifts.
+/// Returns the cells of a line, except sentences. The sequence number of an audit log entry is dropped, because each
+/// new event shifts it.
 fn values(line: &str) -> Vec<&str> {
     if json(line).is_some() {
         return vec![line];
@@ -92,7 +93,7 @@ fn values(line: &str) -> Vec<&str> {
     cells
 }
 
-/// A JSON object, or members of one without the braces.
+/// Parses a line as a JSON object, or as members of one without the braces.
 fn json(line: &str) -> Option<Value> {
     let whole = serde_json::from_str(line).ok().filter(Value::is_object);
     whole.or_else(|| serde_json::from_str(&format!("{{{line}}}")).ok().filter(|_| line.starts_with('"')))
@@ -120,7 +121,8 @@ fn json_is_kept(released: &Value, today: &Value) -> bool {
     }
 }
 
-/// Reads the list of known differences: paragraphs of a reason, in lines that begin with `#`, and its differences.
+/// Parses the list of known differences. Each paragraph has a reason, in lines that begin with `#`, followed by its
+/// differences.
 pub fn listed(text: &str) -> BTreeSet<String> {
     let mut listed = BTreeSet::new();
     for paragraph in text.split("\n\n") {

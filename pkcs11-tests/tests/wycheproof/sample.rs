@@ -1,5 +1,5 @@
 //! Selects the vectors of a set that run through the C interface, and judges their outcomes. All vectors run through
-//! the mechanisms' rows (`src/mechanism/tests/wycheproof.rs`).
+//! the mechanisms' rows (`src/model/mechanism/tests/wycheproof.rs`).
 
 use cryptoki_sys::*;
 use pkcs11_tests::{Result, call, loosened as fixture};
