@@ -1,4 +1,5 @@
-//! Certificates that are renewed, and how a key and its certificates find each other without anybody minding ids.
+//! Tests certificate renewal, and how keys and certificates are matched automatically, without the user managing
+//! `CKA_ID`.
 
 mod vault;
 
@@ -9,7 +10,7 @@ fn text(bytes: Vec<u8>) -> String {
     String::from_utf8(bytes).expect("text")
 }
 
-/// A vault with the CA `root` in files, and the key `web`.
+/// Creates a token with the key `web`, and the CA `root` in files beside it.
 fn house() -> Vault {
     let vault = Vault::new();
     vault.openssl("genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256 -out root.key");
@@ -18,7 +19,7 @@ fn house() -> Vault {
     vault
 }
 
-/// A certificate of the CA for a key, in FILE.
+/// Issues a certificate for `key` from the CA `root`, and writes it to `file`.
 fn issue(vault: &Vault, key: &str, days: u32, file: &str) {
     let _ = std::fs::remove_file(vault.path("request"));
     vault.said(&["certificate", "request", key, "--subject", "CN=www.example.org", "--out", "request"]);
@@ -27,7 +28,7 @@ fn issue(vault: &Vault, key: &str, days: u32, file: &str) {
     ));
 }
 
-/// The labels of the certificates, and when they end.
+/// Returns the label and expiry time of each certificate.
 fn certificates(vault: &Vault) -> Vec<(String, String)> {
     let all = vault.json(&["certificate", "list"]);
     let all = all["certificates"].as_array().expect("a list").clone();
@@ -54,7 +55,7 @@ fn a_renewed_certificate_takes_the_place_of_the_old_one() {
     vault.said(&["certificate", "import", "second.crt", "--label", "www", "--beside"]);
     vault.said(&["certificate", "import", "third.crt", "--label", "www", "--beside"]);
     assert_eq!(certificates(&vault).len(), 3);
-    // Programs take the first one that they find: that is good longest.
+    // Programs use the first certificate that they find, so the one that expires last must come first.
     let tool = ["--list-objects", "--type", "cert"];
     let found = vault.pkcs11_tool(&tool);
     assert_eq!(found.matches("Certificate Object").count(), 3, "{found}");
@@ -88,7 +89,7 @@ fn certificates_of_other_keys_stay() {
 #[test]
 fn a_key_gets_together_with_its_certificate() {
     let vault = house();
-    // Made without a CKA_ID, as OpenBao's manual does it.
+    // Generated without a `CKA_ID`, as in OpenBao's manual.
     vault.pkcs11_tool(&["--keypairgen", "--key-type", "rsa:2048", "--label", "shop"]);
     let shop = vault.json(&["key", "info", "shop"])["key_id"].clone();
     assert_eq!(shop.as_str().map(str::len), Some(40));
@@ -112,7 +113,7 @@ fn a_key_gets_together_with_its_certificate() {
     }
 }
 
-/// Everybody sees the public half of a version that waits, and can make a certificate for it.
+/// Every user can see the public key of a pending version, and could obtain a certificate for it.
 #[test]
 fn the_certificate_of_another_user_finishes_no_rotation() {
     let vault = house();
@@ -125,8 +126,9 @@ fn the_certificate_of_another_user_finishes_no_rotation() {
     assert_eq!(vault.json(&["key", "rotate", "web", "--finish"])["waits"], false);
 }
 
-/// Shell functions. `issue KEY FILE [SHIFT] [CA]` issues a certificate for 90 days, with the clock shifted. `later SHIFT
-/// WORDS` runs the command with the clock shifted. `clone` makes a clone, and `far` runs the command there.
+/// Shell functions for the tests. `issue KEY FILE [SHIFT] [CA]` issues a certificate for 90 days, with the clock
+/// shifted. `later SHIFT ARGS` runs `strongroom` with the clock shifted. `clone` clones the token, and `far` runs
+/// `strongroom` on the clone.
 const SHELL: &str = r#"
     export STRONGROOM_BACKUP_PASSPHRASE=a-long-passphrase STRONGROOM_DESTINATION_PIN=battery-staple
     issue() {
@@ -141,7 +143,7 @@ const SHELL: &str = r#"
     replicate() { strongroom key replicate "$@" --to-config far/strongroom.toml; }
 "#;
 
-/// Standard output and standard error of shell commands that succeed.
+/// Runs shell commands, which must succeed, and returns their standard output and standard error.
 fn play(vault: &Vault, commands: &str) -> String {
     vault.plays(&format!("{SHELL}\n{{ {commands}\n}} 2>&1"))
 }
@@ -150,7 +152,8 @@ fn labels(vault: &Vault) -> Vec<String> {
     certificates(vault).into_iter().map(|(label, _)| label).collect()
 }
 
-/// Fails unless the one certificate `web` is the one in this file. `tool`: `strongroom` or `far`.
+/// Asserts that the certificate `web` equals the one in `file`, and matches the key `web`. `tool` is `strongroom` or
+/// `far`.
 fn serves(vault: &Vault, tool: &str, file: &str) {
     play(vault, &format!("{tool} certificate export web | cmp - {file}"));
     play(vault, &format!("{tool} key export web | cmp - <(openssl x509 -in {file} -pubkey -noout)"));

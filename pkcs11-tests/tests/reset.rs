@@ -1,5 +1,5 @@
-//! The reset policies `quorum` and `destroys`, as officers use them through the module and the `strongroom` command.
-//! Each step is a process of its own. (All other tests use the default, `keeps`.)
+//! Tests the password reset policies `quorum` and `destroys`, through the module and the `strongroom` command. Each
+//! command runs in a separate process. (All other tests use the default, `keeps`, which is key escrow.)
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{bytes, number, yes};
@@ -9,7 +9,7 @@ use std::process::{Command, Output};
 use std::ptr::null_mut;
 use std::sync::Mutex;
 
-/// The process has only one module, so one test runs at a time.
+/// Serialises the tests, because a process can load the module only once.
 static ONE: Mutex<()> = Mutex::new(());
 
 fn configured(policy: &str) -> (tempfile::TempDir, PathBuf) {
@@ -21,7 +21,7 @@ fn configured(policy: &str) -> (tempfile::TempDir, PathBuf) {
     (folder, config)
 }
 
-/// Runs a command as an officer, whose password is `pw-` and their name.
+/// Runs a command as an officer. The password is `pw-` followed by the name, except for `so`.
 fn officer(config: &Path, name: &str, arguments: &[&str]) -> Output {
     let so = std::str::from_utf8(SO_PIN).expect("text");
     let password = if name == "so" { so.to_owned() } else { format!("pw-{name}") };
@@ -36,7 +36,7 @@ fn done(output: &Output) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-/// The new officer sets their own password. It is the same as before, so that the tests know it.
+/// Replaces a new officer's temporary password. The value stays the same, so that the tests know it.
 fn own_password(config: &Path, name: &str) {
     let file = config.with_file_name("own");
     std::fs::write(&file, format!("pw-{name}")).expect("password");
@@ -44,7 +44,7 @@ fn own_password(config: &Path, name: &str) {
     done(&officer(config, name, &["user", "change-password", "--new-password-file", file]));
 }
 
-/// The officer `so` makes another one, who then sets their own password.
+/// Creates an officer as `so`. The new officer then replaces the temporary password.
 fn make_officer(config: &Path, name: &str) {
     let file = config.with_file_name("given");
     std::fs::write(&file, format!("pw-{name}")).expect("password");
@@ -96,8 +96,8 @@ fn destroys() {
     assert!(status(&config).contains("\"reset_policy\":\"destroys\""));
 }
 
-/// The first C_SetPIN after C_InitPIN gives the user new keys. A user who is logged in continues with these, and their
-/// handles stay. (In other processes the user does not stay logged in: `src/token/tests/renewal.rs`.)
+/// The first `C_SetPIN` after `C_InitPIN` gives the user new keys. A logged-in user continues with these, and their
+/// handles stay valid. (Other processes lose the login: `src/token/tests/renewal.rs`.)
 #[test]
 fn the_first_own_pin_brings_new_keys() {
     let _one = ONE.lock();
@@ -183,8 +183,8 @@ fn quorum() {
     done(&verified);
 }
 
-/// The officer `so` attacks a user's key, with their own password and all officers that they can make. A quorum has
-/// three officers; `second` and `third` are honest.
+/// The officer `so` tries to reach a user's key, using their own password and any officers that they can create. The
+/// quorum is three officers; `second` and `third` are honest.
 #[test]
 fn officers_below_the_quorum_get_nothing() {
     let _one = ONE.lock();
@@ -222,7 +222,7 @@ fn officers_below_the_quorum_get_nothing() {
     };
     attack("so", &puppets);
     attack("eve", &["mallory", "trudy"]);
-    // The honest officers keep their passwords and their places, because they are needed for a quorum.
+    // The honest officers can be neither reset nor deleted, because they are needed for a quorum.
     no("so", &["user", "set-password", "second"]);
     no("so", &["user", "delete", "third"]);
     // An honest officer approves an attacker's officer. That is not enough: three are needed.
@@ -231,7 +231,7 @@ fn officers_below_the_quorum_get_nothing() {
     no("second", &["reset", "approve", "eve"]);
     user_changes();
     attack("eve", &["mallory", "trudy"]);
-    // With the module: an officer's PIN for the user, and a user's login for an officer.
+    // Through the module: try to set the user's PIN as an officer, and to log in as the user with officers' passwords.
     module.login(session, CKU_SO, SO_PIN).expect("SO login");
     for pin in [&b"another-pin"[..], b"user:another-pin"] {
         assert_eq!(module.init_pin(session, pin), Err(CKR_ACTION_PROHIBITED));
@@ -245,8 +245,8 @@ fn officers_below_the_quorum_get_nothing() {
     module.login(session, CKU_SO, SO_PIN).expect("SO login");
     check(call!(module, C_Logout, session)).expect("logout");
     done(&officer(&config, "so", &["user", "unlock", "user"]));
-    // A new user with the same name gets nothing of the old one. The quorum can reset the password and keep the
-    // objects.
+    // The quorum can reset the password and keep the objects. A new user with the same name inherits nothing from the
+    // deleted one.
     done(&officer(&config, "so", &["reset", "request", "user"]));
     ["second", "third"]
         .iter()

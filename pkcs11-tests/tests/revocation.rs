@@ -1,6 +1,7 @@
-//! An operation that has begun ends when its key is taken away: each kind of operation, and each way to take a key away.
+//! Tests that an active operation ends when access to its key is revoked, for every kind of operation and every way to
+//! revoke access.
 
-// `call!` is a test client's own shorthand.
+// `call!` is only used by tests, so its arguments may expand inside `unsafe`.
 #![allow(clippy::macro_metavars_in_unsafe)]
 
 use cryptoki_sys::*;
@@ -14,15 +15,16 @@ use std::time::{Duration, Instant};
 const AUDIT_USE: CK_ATTRIBUTE_TYPE = CKA_VENDOR_DEFINED | 0x5352_0001;
 const BOB: &[u8] = b"bob:bob-9876";
 
-/// A call of a session with its key. Returns what the module answered.
+/// A PKCS#11 call on a session and a key. Returns the module's return code.
 type Call = fn(&Module, CK_SESSION_HANDLE, CK_OBJECT_HANDLE) -> CK_RV;
 
-/// A kind of operation. `step` can be called again and again.
+/// A kind of operation. `begin` initialises it, and `step` can be called repeatedly.
 struct Kind {
     name: &'static str,
     begin: Call,
     step: Call,
-    /// Whether it protects something new. What reads or verifies may go on with a retired key, and after its end date.
+    /// Whether it protects new data (encrypts or signs). Decryption and verification may continue with a retired or
+    /// expired key.
     protects: bool,
 }
 
@@ -42,7 +44,7 @@ macro_rules! part {
     };
 }
 
-/// An operation in one call, which only asks for a length and so does not end.
+/// A length query of a single-part operation, which leaves the operation active.
 macro_rules! query {
     ($name:ident) => {
         |module, session, _| {
@@ -58,12 +60,12 @@ macro_rules! absorbed {
     };
 }
 
-/// The first answer that is not CKR_OK, or CKR_OK.
+/// Returns the first code that is not `CKR_OK`, or `CKR_OK`.
 fn first_refusal<const N: usize>(answers: [CK_RV; N]) -> CK_RV {
     answers.into_iter().find(|answer| *answer != CKR_OK).unwrap_or(CKR_OK)
 }
 
-/// A parameter of AES-GCM for one call on a message.
+/// Calls `call` with the AES-GCM parameter for one message.
 fn gcm(call: impl FnOnce(CK_VOID_PTR, CK_ULONG) -> CK_RV) -> CK_RV {
     let (mut nonce, mut tag) = ([5; 12], [0; 16]);
     let mut params = CK_GCM_MESSAGE_PARAMS {
@@ -77,7 +79,7 @@ fn gcm(call: impl FnOnce(CK_VOID_PTR, CK_ULONG) -> CK_RV) -> CK_RV {
     call(from_mut(&mut params).cast(), size_of::<CK_GCM_MESSAGE_PARAMS>() as CK_ULONG)
 }
 
-/// Both operations of a function for two.
+/// Initialises both operations of a dual-function call.
 macro_rules! both {
     ($cipher:ident, $beside:ident) => {
         |module, session, key| {
@@ -120,7 +122,7 @@ fn begin_decrypted_message(module: &Module, session: CK_SESSION_HANDLE, key: CK_
     ])
 }
 
-/// The steps of messages in parts.
+/// A step of a multi-part message.
 macro_rules! message_part {
     ($name:ident) => {
         |module, session, _| {
@@ -150,11 +152,11 @@ const KINDS: &[Kind] = &[
         },
         absorbed!(C_VerifySignatureUpdate),
     ),
-    // Prepared long before they are used.
+    // Single-part operations, initialised long before they are used.
     kind("C_Encrypt", true, begun!(C_EncryptInit CKM_AES_ECB), query!(C_Encrypt)),
     kind("C_Decrypt", false, begun!(C_DecryptInit CKM_AES_ECB), query!(C_Decrypt)),
     kind("C_Sign", true, begun!(C_SignInit CKM_AES_CMAC), query!(C_Sign)),
-    // Two at once.
+    // Dual-function operations.
     kind("C_DigestEncryptUpdate", true, both!(C_EncryptInit), part!(C_DigestEncryptUpdate)),
     kind("C_DecryptDigestUpdate", false, both!(C_DecryptInit), part!(C_DecryptDigestUpdate)),
     kind("C_SignEncryptUpdate", true, both!(C_EncryptInit, C_SignInit), part!(C_SignEncryptUpdate)),
@@ -201,15 +203,15 @@ const KINDS: &[Kind] = &[
     kind("C_SetOperationState", true, begin_restored, absorbed!(C_SignUpdate)),
 ];
 
-/// Ways to take a key away, with the words of the command. The key has the name of its way.
+/// The ways to revoke access to a key: the key's label, the command's arguments, and whether all operations end.
 const WAYS: &[(&str, &[&str], bool)] = &[
     ("unshared", &["key", "unshare", "unshared", "bob"], true),
     ("suspended", &["key", "suspend", "suspended"], true),
     ("deleted", &["key", "delete", "deleted", "--yes"], true),
-    // These two leave what reads and verifies.
+    // These two still allow decryption and verification.
     ("retired", &["key", "rotate", "retired", "--retire-now"], false),
     ("over", &["key", "set-validity", "over", "--until", "2020-01-01"], false),
-    // The last one: it ends all.
+    // Must come last, because it ends all access.
     ("of-nobody", &["user", "delete", "bob"], true),
 ];
 
@@ -223,7 +225,7 @@ fn strongroom(alone: &Alone, words: &[&str]) -> Vec<u8> {
     output.stdout
 }
 
-/// Calls a step until it is refused.
+/// Repeats a step until it fails, and returns the error code.
 fn refusal(module: &Module, (kind, session): &(&Kind, CK_SESSION_HANDLE), way: &str) -> CK_RV {
     let until = Instant::now() + Duration::from_secs(20);
     loop {
@@ -277,7 +279,7 @@ fn an_operation_ends_when_its_key_is_taken_away() {
     }
 }
 
-/// Keys of a session follow the same rule, and the process that destroys them knows it at once.
+/// Session keys follow the same rule. In the process that destroys the key, the operation ends immediately.
 #[test]
 fn an_operation_ends_with_the_key_of_its_session() {
     let alone = Alone::with_token();
@@ -301,13 +303,13 @@ fn an_operation_ends_with_the_key_of_its_session() {
     }
 }
 
-/// How many entries about uses the audit log has.
+/// Counts the key-use entries in the audit log.
 fn uses(alone: &Alone) -> usize {
     let log = strongroom(alone, &["audit", "list", "--json", "--event", "use"]);
     String::from_utf8(log).expect("text").lines().count()
 }
 
-/// A long operation with a key whose use is recorded has an entry for each second in which it goes on, not for each part.
+/// A long operation with an audited key writes at most one audit entry per second, not one per part.
 #[test]
 fn a_long_use_is_recorded_again() {
     let alone = Alone::with_token();

@@ -1,10 +1,10 @@
-//! The differences that the manual allows, in the table "Through a service" of `docs/differences.md`. Nothing else in
-//! the test tolerates a difference.
+//! The permitted differences between a local and a remote slot, as listed in the table "Through a service" of
+//! `docs/differences.md`. Nothing else in the test tolerates a difference.
 
 use crate::model::{Model, Operation};
 use crate::step::{Outcome, Step};
 
-/// Each row's identifier, and how the test deals with it.
+/// The identifier of each row in the manual's table, and how the test handles that difference.
 pub const ROWS: [(&str, &str); 12] = [
     ("handles", "sessions and objects are compared by their names"),
     ("late-error", "not produced: no other process changes a key"),
@@ -37,8 +37,8 @@ pub fn documented() -> Vec<&'static str> {
     rows.skip(2).filter_map(|row| row.split('|').nth(1)).map(|cell| cell.trim().trim_matches('`')).collect()
 }
 
-/// The row that allows this difference, if there is one. `model` is the state before the step. The caller must then
-/// cancel the session's operations in all slots.
+/// Returns the identifier of the documented difference that permits these outcomes, if any. `model` is the state before
+/// the step. If there is one, the caller must cancel the session's operations in all slots.
 pub fn tolerance(model: &Model, step: &Step, local: &Outcome, remote: &Outcome) -> Option<&'static str> {
     if local.of_other_threads() != remote.of_other_threads() {
         return None;
@@ -73,7 +73,7 @@ pub fn tolerance(model: &Model, step: &Step, local: &Outcome, remote: &Outcome) 
         .map(|(row, _)| row)
 }
 
-/// The rows by which an operation may have ended, each with its return codes.
+/// Returns the documented differences that may have ended an operation, each with the return codes that it permits.
 fn losses(operation: &Operation) -> impl Iterator<Item = (&'static str, &'static [&'static str])> {
     let rows = [
         (is_too_long(operation), LONG_OPERATION, &["CKR_DEVICE_ERROR"][..]),
@@ -99,8 +99,9 @@ fn restoring(model: &Model, step: &Step, remote: &str) -> Option<&'static str> {
     })
 }
 
-/// A session copy that may be gone by the row `lost-key`, and its session. The caller checks it once, and then destroys
-/// it in all slots, so that searches can still be compared exactly.
+/// Finds a session copy of a deleted token key, which the documented difference `lost-key` allows to be gone. Returns
+/// its name and its session. The caller checks it once and then destroys it in all slots, so that searches can still be
+/// compared exactly.
 pub fn orphaned_copy(model: &Model) -> Option<(String, String)> {
     model.objects.iter().find_map(|(name, object)| {
         let is_orphaned = object.is_disrupted && !model.objects.contains_key(object.copy_of.as_ref()?);

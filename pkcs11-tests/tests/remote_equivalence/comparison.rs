@@ -18,7 +18,8 @@ pub struct Comparison<'a> {
     pub coverage: Coverage,
 }
 
-/// A difference that no row allows. It occurred at the last step of `history`, or in the checks that follow it.
+/// A difference that the manual does not permit. It occurred at the last step of `history`, or in the checks that
+/// follow it.
 pub struct Difference {
     pub target: String,
     pub history: Vec<(Step, Outcome)>,
@@ -29,7 +30,7 @@ pub struct Difference {
 
 pub type Compared<T> = Result<T, Box<Difference>>;
 
-/// Compares a fixed sequence.
+/// Runs a fixed sequence in all targets and compares the outcomes.
 pub fn replay<'a>(targets: impl IntoIterator<Item = &'a mut Target>, steps: &[Step]) -> Compared<Coverage> {
     let mut comparison = Comparison::start(targets);
     steps.iter().try_for_each(|step| comparison.run(step).map(drop))?;
@@ -83,7 +84,8 @@ impl<'a> Comparison<'a> {
         Ok(Some(local))
     }
 
-    /// Runs a step that brings the slots back into the same state. `lost_key_code` is what that row allows it to return.
+    /// Runs a step that brings the slots back into the same state. A remote slot may return `lost_key_code`, under the
+    /// documented difference `lost-key`.
     fn resynchronize(&mut self, step: &Step, lost_key_code: &str) -> Compared<()> {
         let outcomes = self.execute(step);
         self.compare(step, &outcomes, |_, remote| (remote.code() == lost_key_code).then_some(LOST_KEY))?;
@@ -91,7 +93,7 @@ impl<'a> Comparison<'a> {
         Ok(())
     }
 
-    /// The programs work at the same time, and while their services are restarted.
+    /// Executes a step in all programs concurrently, and applies any service restart while they run.
     fn execute(&mut self, step: &Step) -> Vec<Outcome> {
         for (target, process) in &mut self.slots {
             process.send(step);

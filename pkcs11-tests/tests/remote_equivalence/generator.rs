@@ -1,5 +1,5 @@
-//! Chooses random steps. An action plans a few steps that belong together; the plans are then interleaved, and now and
-//! then a step is made wrong. Choices depend only on the seed and on the model.
+//! Generates random test steps. Each action plans a few related steps; the plans are then interleaved, and occasionally
+//! a step is made invalid. Choices depend only on the seed and on the model.
 
 use crate::model::{Model, Object};
 use crate::step::{Outcome, Purpose, Step, step};
@@ -75,7 +75,7 @@ impl Generator {
             }
             self.steps_left_in_child -= 1;
         }
-        // Most faults need a disruption in the middle of an operation.
+        // Most bugs only show after a disruption in the middle of an operation.
         if model.sessions.values().any(|session| !session.operations.is_empty()) {
             match self.chance.below(100) {
                 0 if self.is_enabled("restart") => return self.restart(model, "").remove(0),
@@ -130,7 +130,7 @@ impl Generator {
         items.get(self.chance.below(items.len())).cloned()
     }
 
-    /// An object of one of these kinds, or of any kind if there are none.
+    /// Picks an object of one of these kinds, or of any kind if `kinds` is empty.
     pub fn object<'a>(&mut self, model: &'a Model, kinds: &[&str]) -> Option<(&'a String, &'a Object)> {
         let is_visible = |object: &Object| !object.is_private || model.login.as_deref() == Some("user");
         let takes_hidden = self.percent(10);
@@ -164,7 +164,7 @@ impl Generator {
         self.chance.one(&weighted)(self, model, session)
     }
 
-    /// Makes a step wrong, or precedes it by a length query or a short buffer.
+    /// Occasionally corrupts a step's arguments, or precedes it with a length query or a call with a short buffer.
     fn add_mistake(&mut self, step: Step) -> Step {
         if !self.is_enabled("mistakes") {
             return step;
@@ -235,7 +235,7 @@ impl Generator {
         vec![step!("C_GetSessionInfo session={session}"), step!("C_GetTokenInfo")]
     }
 
-    /// The arguments of a new object. Labels are often duplicates.
+    /// Returns the step arguments for a new object. Labels are often duplicates.
     fn new_object(&mut self, model: &Model, session: &str, prefix: char) -> String {
         let is_user = model.login.as_deref() == Some("user");
         let can_write =
@@ -251,7 +251,8 @@ impl Generator {
         self.make_kind(model, session, kind)
     }
 
-    /// Generated secret keys are named `g`, not `k`, so that no mistake passes one to a call whose output is compared.
+    /// Plans the creation of an object of this kind. Generated secret keys are named `g`, not `k`, so that no injected
+    /// mistake passes one to a call whose output is compared.
     pub fn make_kind(&mut self, model: &Model, session: &str, kind: &str) -> Vec<Step> {
         let new = self.new_object(model, session, if kind == "generated" { 'g' } else { 'k' });
         let made = match kind {
@@ -359,7 +360,7 @@ impl Generator {
         vec![step!("C_Finalize")]
     }
 
-    /// Starts afresh, and looks for the token's keys again.
+    /// Queues steps that initialise the module again, log in, and look up the handles of the token keys.
     fn initialize(&mut self, model: &Model) {
         let session = self.name('s');
         let start = [step!("C_Initialize"), step!("C_OpenSession as={session}")];

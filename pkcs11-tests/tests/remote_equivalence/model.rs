@@ -1,19 +1,20 @@
-//! What the program has, as far as the local slot's outcomes show it. The generator uses this to choose calls that
-//! succeed, and `allowed.rs` to check preconditions. It never predicts an outcome: the local slot does that.
+//! A model of the program's sessions, objects and operations, built from the local slot's outcomes. The generator uses
+//! it to choose calls that succeed, and `allowed.rs` to check preconditions. It never predicts an outcome: the local
+//! slot is the oracle.
 
 use crate::step::{Outcome, Purpose, Step};
 use std::collections::BTreeMap;
 
-/// What the manual says a call adds to the size of an operation.
+/// The per-call overhead, in bytes, that the manual counts towards the size of an operation.
 const BYTES_PER_CALL: usize = 150;
 
 #[derive(Clone, Default)]
 pub struct Model {
     pub sessions: BTreeMap<String, Session>,
     pub objects: BTreeMap<String, Object>,
-    /// `user` or `so`.
+    /// The logged-in role: `user` or `so`.
     pub login: Option<String>,
-    /// Oldest first.
+    /// The saved operation states, oldest first.
     pub saved_states: Vec<SavedState>,
     /// The length of each named output.
     output_lengths: BTreeMap<String, usize>,
@@ -24,26 +25,26 @@ pub struct Model {
 #[derive(Clone, Default)]
 pub struct Session {
     pub is_read_only: bool,
-    /// May include operations that an error has ended.
+    /// The active operations. May include operations that an error has ended.
     pub operations: BTreeMap<Purpose, Operation>,
 }
 
 #[derive(Clone, Default)]
 pub struct Object {
     pub kind: String,
-    /// `None` for a token object.
+    /// The owning session, or `None` for a token object.
     pub session: Option<String>,
     pub is_private: bool,
     pub always_authenticate: bool,
     /// For a session object: the token key of which it is a copy, directly or through other copies.
     pub copy_of: Option<String>,
-    /// It existed at a restart, failover or fork.
+    /// Whether the object existed during a restart, failover or fork.
     pub is_disrupted: bool,
 }
 
 #[derive(Clone, Default)]
 pub struct Operation {
-    /// Its own key, and those of C_DigestKey.
+    /// The operation's key, and any keys passed to `C_DigestKey`.
     pub keys: Vec<String>,
     pub bytes: usize,
     pub has_pin: bool,
@@ -51,9 +52,9 @@ pub struct Operation {
     pub has_lost_key: bool,
     /// It was restored from a state that was not among the most recent ones.
     pub is_from_old_state: bool,
-    /// It ran at a restart, failover or fork.
+    /// Whether the operation was active during a restart, failover or fork.
     pub is_disrupted: bool,
-    /// The values of `bytes` and `has_pin` at that time.
+    /// The values of `bytes` and `has_pin` at the last disruption.
     pub bytes_at_disruption: usize,
     pub had_pin_at_disruption: bool,
 }
@@ -241,7 +242,7 @@ impl Model {
         self.parent.iter_mut().for_each(|parent| parent.disrupt());
     }
 
-    /// Both running and saved operations.
+    /// Iterates over both active and saved operations.
     fn operations(&mut self) -> impl Iterator<Item = &mut Operation> {
         let running = self.sessions.values_mut().map(|session| &mut session.operations);
         running

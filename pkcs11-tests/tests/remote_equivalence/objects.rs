@@ -1,4 +1,4 @@
-//! The program's calls that make, change, read and find objects.
+//! Executes the steps that create, modify, read and find objects, in the program under test.
 
 use crate::operations::fingerprint;
 use crate::program::Program;
@@ -40,7 +40,7 @@ pub fn secret_key(kind: &str) -> Vec<Attribute> {
     class.into_iter().chain(usage.iter().copied().map(yes)).collect()
 }
 
-/// The attributes among a step's arguments. A new key gets its name as CKA_ID, for `lookup`.
+/// Returns the attributes among a step's arguments. A new key gets its name as `CKA_ID`, for `lookup`.
 fn attributes(step: &Step) -> Vec<Attribute> {
     let given = ATTRIBUTES.iter().filter_map(|&(name, kind)| match step.get(name) {
         "" => None,
@@ -76,7 +76,7 @@ impl Program {
                 let code = call!(module, C_FindObjects, session, found.as_mut_ptr(), room, &mut count);
                 return Some((code, self.names(&found[..count as usize])));
             }
-            // A whole search.
+            // A complete search, from `C_FindObjectsInit` to `C_FindObjectsFinal`.
             "search" => match module.find(session, &given) {
                 Ok(found) => return Some((CKR_OK, self.names(&found))),
                 Err(code) => code,
@@ -97,7 +97,8 @@ impl Program {
         Some((code, String::new()))
     }
 
-    /// Keys that are created, unwrapped or derived have the same value in each slot. Generated keys do not.
+    /// Executes a step that creates an object. Keys that are created, unwrapped or derived have the same value in each
+    /// slot. Generated keys do not.
     fn make(&mut self, step: &Step, given: &[Attribute]) -> Option<Result<CK_OBJECT_HANDLE>> {
         let (module, session, key) = (self.module, self.handle(step, "session"), self.handle(step, "key"));
         let secret = |more: &[Attribute]| [&secret_key(step.get("kind")), given, more].concat();
@@ -130,7 +131,7 @@ impl Program {
         })
     }
 
-    /// The public key is named as the private key, with `.public` appended.
+    /// Generates an EC key pair. The public key has the name of the private key, with `.public` appended.
     fn generate_pair(&mut self, session: CK_SESSION_HANDLE, step: &Step) -> Result<CK_OBJECT_HANDLE> {
         let name = format!("{}.public", step.get("as"));
         let mut public =
@@ -172,7 +173,8 @@ impl Program {
         (code, list.iter().zip(&values).map(describe).collect::<Vec<_>>().join(" "))
     }
 
-    /// The names of objects. Those that no step made, such as profiles, become `x0`, `x1` and so on.
+    /// Returns the names of the objects found. Those that no step created, such as profiles, become `x0`, `x1` and so
+    /// on.
     fn names(&mut self, found: &[CK_OBJECT_HANDLE]) -> String {
         let mut name_of = |handle: &CK_OBJECT_HANDLE| {
             let known =

@@ -1,5 +1,5 @@
-//! The program's cryptographic calls. Deterministic outputs are reported by their bytes. An ECDSA signature is verified
-//! here, without the module, against the data for which the module returned CKR_OK.
+//! Executes the cryptographic steps, in the program under test. Deterministic outputs are reported by their bytes. An
+//! ECDSA signature is verified here, without the module, against the data for which the module returned `CKR_OK`.
 
 use crate::program::Program;
 use crate::step::{Step, step};
@@ -153,7 +153,8 @@ impl Program {
         }
     }
 
-    /// Records what a successful call did to an ECDSA operation. Returns the verdict on its signature, if it made one.
+    /// Tracks the effect of a successful call on an ECDSA operation. If the call produced a signature, returns whether
+    /// it is valid, as text.
     fn follow_ecdsa(&mut self, step: &Step, data: &[u8], output: Option<&[u8]>) -> Option<String> {
         let own = (step.get("session").to_owned(), step.function().contains("Message"));
         let key = step.get("key").to_owned();

@@ -25,9 +25,10 @@ pub struct Program {
     open_sessions: Vec<CK_SESSION_HANDLE>,
     /// Signatures, ciphertexts, wrapped keys and saved states, by name.
     pub outputs: HashMap<String, Vec<u8>>,
-    /// By the name of the private key.
+    /// The ECDSA public keys, indexed by the name of the private key.
     pub public_keys: HashMap<String, VerifyingKey>,
-    /// By the name of the session or saved state, and whether the operation is message-based.
+    /// The ECDSA operations, indexed by the name of the session or saved state, and by whether the operation is
+    /// message-based.
     pub signing: HashMap<(String, bool), Signing>,
     /// The distinct results of `probe` so far.
     pub probes: Vec<Vec<u8>>,
@@ -94,8 +95,8 @@ impl Program {
         self.handles.get(step.get(argument)).copied().unwrap_or(undefined)
     }
 
-    /// `thread=1` executes the step on a new thread. `requests=N` lets two other threads serve N requests each: at
-    /// the same time, unless the order would decide an outcome.
+    /// Executes a step, with its threading options. `thread=1` executes it on a new thread. `requests=N` makes two
+    /// other threads serve N requests each: concurrently with the step, unless the order would affect an outcome.
     fn execute_with_threads(&mut self, step: &Step) -> String {
         let (module, count) = (self.module, step.number("requests"));
         if step.has("thread") {
@@ -174,7 +175,7 @@ impl Program {
     fn initialize(&mut self) -> CK_RV {
         let code = self.module.initialize(&self.config).err().unwrap_or(CKR_OK);
         if code == CKR_OK {
-            // The values of earlier handles now mean nothing.
+            // Handles from before `C_Initialize` are now meaningless.
             self.handles.clear();
             self.open_sessions.clear();
         }

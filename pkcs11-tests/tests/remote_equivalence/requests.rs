@@ -1,4 +1,5 @@
-//! The program's other threads, which open one session for each request, and the token that they need.
+//! Background load for the program under test: threads that open one session for each request, and the token setup that
+//! they need.
 
 use crate::objects::secret_key;
 use crate::step::code_name;
@@ -14,8 +15,8 @@ use std::sync::Barrier;
 /// The label of the private token key that signs the requests.
 const KEY_LABEL: &[u8] = b"requests";
 
-/// Leaves only that key in the token, and resets the counts of wrong PINs. Opens the file itself, so that a faulty
-/// client cannot affect the next sequence.
+/// Resets the token so that it holds only the request-signing key, and clears the failed-login counters. Opens the
+/// token file directly, so that a faulty client cannot affect the next sequence.
 pub fn reset_token(module: &Module, config: &Path) {
     module.initialize(config).expect("C_Initialize");
     let session = module.session(RW).expect("C_OpenSession");
@@ -23,7 +24,7 @@ pub fn reset_token(module: &Module, config: &Path) {
         call!(module, C_Logout, session);
         module.login(session, user, pin).expect("C_Login");
         for object in module.find(session, &[yes(CKA_TOKEN)]).expect("a search") {
-            // Profile objects and the other user's objects refuse.
+            // Profile objects and the other user's objects cannot be destroyed.
             let _ = module.destroy(session, object);
         }
     }

@@ -6,7 +6,7 @@ use crate::target::Target;
 use std::fmt;
 use std::time::{Duration, Instant};
 
-/// Arguments that a step is simpler without.
+/// Arguments that the shrinker tries to remove from each step.
 const OPTIONAL_ARGUMENTS: [&str; 2] = ["requests", "thread"];
 
 /// The shortest sequence found within `limit` in which the same function still differs in the same return codes.
@@ -82,7 +82,7 @@ impl Difference {
         self.history.iter().map(|(step, _)| step.clone()).collect()
     }
 
-    /// What two differences have in common if they are probably the same fault.
+    /// Returns a key for deduplication: two differences with the same signature are probably the same bug.
     pub fn signature(&self) -> String {
         if self.local.of_other_threads() != self.remote.of_other_threads() {
             return "the requests of other threads".to_owned();

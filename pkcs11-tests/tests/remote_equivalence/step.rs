@@ -36,7 +36,7 @@ impl Purpose {
         [Digest, Sign, Verify, Encrypt, Decrypt, MessageSign, MessageVerify, MessageEncrypt, MessageDecrypt]
     };
 
-    /// Its flag for C_SessionCancel.
+    /// Returns the flag that cancels this kind of operation in `C_SessionCancel`.
     pub fn flag(self) -> CK_FLAGS {
         match self {
             Purpose::Digest => CKF_DIGEST,
@@ -111,8 +111,8 @@ impl fmt::Display for Step {
     }
 }
 
-/// The name of a return code, then the outputs in a form that is equal for equivalent slots. After ` | ` follow the
-/// results of the threads that worked meanwhile.
+/// The result of a step: the name of a return code, then the outputs in a form that is equal for equivalent slots. The
+/// results of concurrent background threads follow after ` | `.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Outcome(pub String);
 

@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-/// Longer than a client waits for its service.
+/// Longer than the client's timeout for its service.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 enum Services {

@@ -42,7 +42,8 @@ impl Workload {
 }
 
 impl Generator {
-    /// Often the same Init as the last time in this session, which the client answers without a request.
+    /// Plans an operation. It often repeats the session's previous Init call, which the client serves from its cache
+    /// without a request.
     pub fn operation(&mut self, model: &Model, session: &str) -> Vec<Step> {
         if let Some((key, _)) = self.object(model, &["generated"]).filter(|_| self.percent(15)) {
             return vec![step!("probe session={session} key={key}"); 2];
@@ -78,8 +79,8 @@ impl Generator {
         plan
     }
 
-    /// Runs an operation twice, and takes its key away before or during the second run. An answer that the client
-    /// gave in advance is then wrong.
+    /// Plans an operation twice, and makes its key unusable before or during the second run. A result that the client
+    /// returned optimistically, before contacting the service, is then wrong.
     pub fn interference(&mut self, model: &Model, session: &str) -> Vec<Step> {
         let purpose = self.chance.one(&[Purpose::Sign, Purpose::Sign, Purpose::Encrypt]);
         let Some(workload) = self.workload(model, purpose).filter(|_| !self.is_planned(session, purpose))
@@ -128,7 +129,8 @@ impl Generator {
         steps
     }
 
-    /// Under CKA_ALWAYS_AUTHENTICATE, the PIN comes right after the Init, later, or only when the token asks.
+    /// For a key with `CKA_ALWAYS_AUTHENTICATE`, inserts the context-specific login right after the Init call or later,
+    /// or leaves it until the token demands it.
     fn add_context_login(&mut self, steps: &mut Vec<Step>, model: &Model, session: &str) {
         if model.objects.get(steps[0].get("key")).is_some_and(|key| key.always_authenticate)
             && self.percent(60)
@@ -143,7 +145,7 @@ impl Generator {
         if self.percent(4) { 70_000 } else { self.chance.one(&[0, 5, 16, 16, 33, 100, 1000]) }.to_string()
     }
 
-    /// A digest, signature or encryption.
+    /// Chooses a random digest, signature or encryption workload.
     fn workload(&mut self, model: &Model, purpose: Purpose) -> Option<Workload> {
         let (key, mechanism) = match purpose {
             Purpose::Digest => (String::new(), "sha256"),
@@ -266,7 +268,7 @@ impl Generator {
         plan
     }
 
-    /// A call for an operation that probably does not run.
+    /// Plans a call for an operation that is probably not active.
     pub fn stray_call(&mut self, _: &Model, session: &str) -> Vec<Step> {
         let call = self.chance.one(&[
             "C_SignUpdate data=5",
