@@ -1,8 +1,8 @@
-//! kill -9 and a full disk at every single step that a change takes on the disk. The token is as it was before or as it
-//! is after, never in between, and nothing else is lost.
+//! Crash consistency tests: injects `kill -9` and a full disk at each I/O step of each kind of write. The token must
+//! end up in either the old or the new state, never in between, and lose nothing else.
 //!
-//! The work runs in a process of its own (`role_work`) under `c/steps.c`, which counts the steps and strikes at the
-//! chosen one. Then a second process (`role_tell`) reports what the token has.
+//! The operation runs in a child process (`role_work`) with `c/steps.c` preloaded, which counts the I/O steps and
+//! injects the fault at the chosen one. A second process (`role_tell`) then reports the token's state.
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{P256, bytes, no, number, template, yes};
@@ -20,7 +20,7 @@ const NEW_PIN: &[u8] = b"new-pin-5678";
 /// A change to interrupt.
 struct Work {
     name: &'static str,
-    /// Which of the prepared folders it starts from.
+    /// The prepared directory that the operation starts from.
     base: Base,
     run: fn(&Module, CK_SESSION_HANDLE) -> Result<()>,
 }
@@ -28,11 +28,11 @@ struct Work {
 #[derive(Clone, Copy, PartialEq)]
 enum Base {
     Nothing,
-    /// A token with its officer.
+    /// A token that has only its officer.
     Officer,
-    /// The user is there, too, and logged in, with a note and a key.
+    /// A token with a logged-in user, a data object and a key.
     User,
-    /// A token with officer, user, note and key, but nobody is logged in.
+    /// A token with an officer, a user, a data object and a key. No user is logged in.
     Public,
 }
 
@@ -98,8 +98,9 @@ fn copy(module: &Module, session: CK_SESSION_HANDLE) -> Result<()> {
     check(call!(module, C_CopyObject, session, object, list.as_mut_ptr(), 1, &mut twin))
 }
 
-/// A role: does the work named by WORK with MODE at STEP, and prints `result CODE STEPS`. With MODE `again`, the disk
-/// is full at that step and then has room. The same work is done again, and its code printed: `again CODE`.
+/// Child process: runs the operation named in `WORK`, injects the fault `MODE` at step `STEP`, and prints `result CODE
+/// STEPS`. In mode `again`, the disk is full at that step and has space afterwards; the operation is then retried, and
+/// its return code is printed as `again CODE`.
 #[test]
 #[ignore = "a role of the tests below"]
 fn role_work() {
@@ -121,7 +122,7 @@ fn role_work() {
         Base::Public if work.name.starts_with("C_InitToken") => 0,
         Base::Public => module.session(RW).expect("session"),
     };
-    // Leaves something in SQLite's log for C_Finalize to tidy up.
+    // Leaves pages in SQLite's WAL for C_Finalize to checkpoint.
     if work.name == "C_Finalize" {
         module.create(session, &note(b"late", 9000)).expect("note");
     }
@@ -133,7 +134,7 @@ fn role_work() {
     }
 }
 
-/// A role: prints all that can be seen of the token. Equal tokens give equal text.
+/// Child process: prints the token's observable state. Equal states give equal text.
 #[test]
 #[ignore = "a role of the tests below"]
 fn role_tell() {
@@ -189,7 +190,7 @@ fn objects(module: &Module, session: CK_SESSION_HANDLE) -> Vec<String> {
     lines
 }
 
-/// What the roles need: the preloaded library, and the folders to start from.
+/// The fixture for the child processes: the preloaded library and the initial token directories.
 struct Place {
     folder: tempfile::TempDir,
     preloaded: PathBuf,
@@ -204,7 +205,7 @@ impl Place {
         place
     }
 
-    /// Makes each kind of base folder, with the module itself.
+    /// Creates a directory for each initial state, using the module itself.
     fn prepare(&self) {
         let module = Module::load();
         for base in [Base::Nothing, Base::Officer, Base::User] {
@@ -241,7 +242,7 @@ impl Place {
         })
     }
 
-    /// A fresh copy of a base folder.
+    /// Returns a fresh copy of the directory of an initial state.
     fn fresh(&self, base: Base) -> tempfile::TempDir {
         let copy = tempfile::tempdir().expect("temporary folder");
         copy_folder(&self.base(base), copy.path());
@@ -256,7 +257,7 @@ impl Place {
         command
     }
 
-    /// Runs the work. Returns its `result` and `again` codes, and the steps that it took.
+    /// Runs the operation in a child process. Returns its `result` and `again` codes, and its number of I/O steps.
     fn work(&self, work: &Work, folder: &Path, mode: &str, step: usize) -> Outcome {
         let mut command = self.role("role_work", folder);
         command.env("LD_PRELOAD", &self.preloaded).env("STEPS_FOLDER", folder);
@@ -285,9 +286,9 @@ impl Place {
         }
     }
 
-    /// All that can be seen of the token, after `strongroom verify` found nothing wrong. A PIN is counted as wrong
-    /// before it is checked, so a killed login may leave a count. The text leaves that out, unless a wrong PIN is the
-    /// work.
+    /// Returns the token's observable state, and checks that `strongroom verify` passes. A login attempt is counted as
+    /// failed before the PIN is checked, so a killed login may raise the failure count. The count is therefore omitted,
+    /// unless the operation under test is a login with a wrong PIN.
     fn tell(&self, work: &Work, folder: &Path, what: &str) -> String {
         let output = self.role("role_tell", folder).output().expect("run");
         let words = String::from_utf8_lossy(&output.stderr);
@@ -323,7 +324,7 @@ fn copy_folder(from: &Path, to: &Path) {
     }
 }
 
-/// What was done to which file, from the log of steps.
+/// Returns each I/O operation and the file that it affected, from the step log.
 fn steps_of(folder: &Path) -> Vec<(String, String)> {
     let name = format!("{}.steps", folder.file_name().expect("name").to_string_lossy());
     let path = folder.parent().expect("parent").join(name);
@@ -333,15 +334,15 @@ fn steps_of(folder: &Path) -> Vec<(String, String)> {
     text.lines().filter_map(pair).collect()
 }
 
-/// Checks that everything written is synced before the call returns CKR_OK: the power may fail at any later moment.
-/// (The log's index, -shm, is made anew after a loss of power and is never synced.)
+/// Checks that every write is synced before the call returns CKR_OK, since the power may fail at any later moment. (The
+/// WAL index, `-shm`, is rebuilt after a power loss and is never synced.)
 fn durable(steps: &[(String, String)], folder: &str, what: &str) {
     let mut unsynced: Vec<&str> = Vec::new();
     for (step, file) in steps {
         if step == "write" && !file.ends_with("-shm") {
             unsynced.push(file);
         } else if step == "link" {
-            // The new name; its folder is synced under its own name.
+            // A new file name is durable only once its directory is synced, which is logged under the directory's name.
             unsynced.push(folder);
         } else if matches!(step.as_str(), "sync" | "remove") {
             unsynced.retain(|written| written != file);
@@ -350,7 +351,8 @@ fn durable(steps: &[(String, String)], folder: &str, what: &str) {
     assert!(unsynced.is_empty(), "{what}: written and not synced: {unsynced:?} of {steps:?}");
 }
 
-/// Strikes at the steps of one work in every way. Counts how often the token was as before, and how often as after.
+/// Injects each kind of fault at the steps of one operation. Counts how often the token ends in the old state, and how
+/// often in the new one.
 fn strike(place: &Place, work: &Work, outcomes: &[AtomicUsize; 2]) {
     let whole = place.fresh(work.base);
     let before = place.tell(work, whole.path(), work.name);
@@ -362,12 +364,12 @@ fn strike(place: &Place, work: &Work, outcomes: &[AtomicUsize; 2]) {
     let taken = steps_of(whole.path());
     durable(&taken, &name, work.name);
     let after = place.tell(work, whole.path(), work.name);
-    // C_Finalize only tidies up, so the token looks the same before and after.
+    // C_Finalize only cleans up, so the observable state does not change.
     let before = if work.name == "C_Finalize" { after.clone() } else { before };
     assert!(count > 1, "{}: {count} steps", work.name);
     assert_eq!(before == after, work.name == "C_Finalize", "{}", work.name);
     for mode in ["kill", "torn", "full", "again"] {
-        // A step that writes nothing cannot be torn, and needs no room.
+        // A step that writes nothing cannot be torn, and needs no disk space.
         let differs = |step: &usize| match (mode, taken[step - 1].0.as_str()) {
             ("kill", _) | ("torn", "write") => true,
             ("full" | "again", step) => matches!(step, "write" | "make" | "link" | "folder"),
@@ -383,8 +385,8 @@ fn strike(place: &Place, work: &Work, outcomes: &[AtomicUsize; 2]) {
             let expected_after = match (mode, outcome.result) {
                 ("full" | "again", Some((CKR_OK, _))) => true,
                 ("full" | "again", Some((code, _))) => {
-                    // Without room for the log and its index, the file can be opened, but only for reading; SQLite
-                    // does not always say why.
+                    // Without disk space for the WAL and its index, the file opens read-only, and SQLite does not
+                    // always report the cause.
                     let (step, file) = &taken[step - 1];
                     let unsaid = file.ends_with("-shm") || (step == "make" && file.ends_with("-wal"));
                     let codes = [CKR_DEVICE_MEMORY, CKR_DEVICE_ERROR, CKR_TOKEN_WRITE_PROTECTED];

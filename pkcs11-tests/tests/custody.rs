@@ -1,5 +1,5 @@
-//! Keys are shared, unshared and transferred, by C_SetAttributeValue and by `strongroom key`. The owner and the other
-//! user work in processes of their own.
+//! Tests sharing, unsharing and transferring keys, with C_SetAttributeValue and with `strongroom key`. The owner and
+//! the other user run in separate processes.
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{OWNER, P256, SHARED_WITH, bytes, number, set, sign, yes};
@@ -17,8 +17,9 @@ fn find(module: &Module, session: CK_SESSION_HANDLE, label: &str) -> Vec<CK_OBJE
     module.find(session, &wanted).expect("find")
 }
 
-/// A role: bob's process. `make LABEL` makes a key, `find LABEL` answers how many keys have the label. `sign MS` signs with the key found last,
-/// again and again, until it fails or the time is over, and answers the last code.
+/// Child process, logged in as bob. `make LABEL` generates a key. `find LABEL` prints the number of keys with that
+/// label. `sign MS` signs repeatedly with the last key found, until signing fails or the time is up, and prints the
+/// last return code.
 #[test]
 #[ignore = "a role of the tests below"]
 fn role_bob() {
@@ -62,13 +63,14 @@ fn shared_through_the_module(module: &Module, session: CK_SESSION_HANDLE, bob: &
     assert_eq!(bob.number("find signing"), 1, "at once");
     assert_eq!(bob.number("sign 0"), CKR_OK);
     assert_eq!(module.attribute(session, key, SHARED_WITH), Ok(b"bob\ncarol".to_vec()));
-    // The key is unshared while bob's process signs. Otherwise that would go on for a minute, and end with CKR_OK.
+    // Unshare the key while bob's process is signing. If that had no effect, signing would continue for a minute and
+    // end with CKR_OK.
     bob.begin("sign 60000");
     std::thread::sleep(Duration::from_millis(300));
     assert_eq!(set(module, session, key, SHARED_WITH, b"carol"), CKR_OK);
     assert_eq!(bob.answer(), CKR_KEY_HANDLE_INVALID.to_string());
     assert_eq!(bob.number("find signing"), 0);
-    // The key is transferred: bob has it now, and its earlier owner does not.
+    // After the transfer bob has the key, and its previous owner does not.
     assert_eq!(set(module, session, key, OWNER, b"bob"), CKR_OK);
     assert_eq!(bob.number("find signing"), 1);
     assert_eq!(bob.number("sign 0"), CKR_OK);
@@ -131,7 +133,7 @@ fn custody_changes_at_once_everywhere() {
     assert!(verified.status.success(), "{}", String::from_utf8_lossy(&verified.stdout));
 }
 
-/// The first password of bob's own brings new keys, which a program that runs cannot have.
+/// Replacing bob's temporary password generates new keys, which his running programs cannot obtain.
 #[test]
 fn a_first_own_password_names_the_programs_that_it_logs_out() {
     let (_folder, config) = cheap_config();
@@ -144,7 +146,7 @@ fn a_first_own_password_names_the_programs_that_it_logs_out() {
     assert_eq!(bob.ask("make own"), "0");
     assert_eq!((bob.number("find own"), bob.number("sign 0")), (1, CKR_OK));
     let named = format!("(process {})", bob.process());
-    // At a terminal the command asks first. Without one it goes on.
+    // On a terminal the command asks for confirmation. Without one it proceeds.
     let change = "strongroom user change-password --user bob";
     for (answer, asks, ended) in [("no", true, false), ("", false, true)] {
         let mut command = Command::new("sh");

@@ -1,7 +1,7 @@
-//! The setting `defaults` of a slot, which gives keys the attributes that another token would give them. If a template
-//! leaves an attribute out, it gets the other token's value. If the template has the attribute, its value stays. What
-//! is refused without the setting is refused with it. The values are compared with SoftHSM2 itself, and with the tables
-//! of AWS CloudHSM's user guide.
+//! Tests a slot's `defaults` setting, which emulates the default key attributes of another token. An attribute that the
+//! template omits gets the other token's default; one that it specifies keeps its value. A template that is rejected
+//! without the setting is also rejected with it. The values are compared with the real SoftHSM2, and with the tables in
+//! the AWS CloudHSM user guide.
 
 #[path = "defaults/cloudhsm.rs"]
 mod cloudhsm;
@@ -26,7 +26,7 @@ struct At {
 }
 
 struct Place {
-    /// Strongroom with its own defaults.
+    /// A Strongroom slot without the `defaults` setting.
     own: At,
     softhsm2: At,
     cloudhsm: At,
@@ -36,7 +36,7 @@ struct Place {
     _folder: tempfile::TempDir,
 }
 
-/// A new token with a user, who is logged in.
+/// Initialises a token with a user, and logs that user in.
 fn new_token(module: &'static Module, slot: CK_SLOT_ID) -> At {
     let (pin, length, mut label) = (SO_PIN.as_ptr().cast_mut(), SO_PIN.len() as CK_ULONG, [b' '; 32]);
     check(call!(module, C_InitToken, slot, pin, length, label.as_mut_ptr())).expect("C_InitToken");
@@ -67,7 +67,7 @@ fn place() -> &'static Place {
         let text: String = text.iter().enumerate().map(|(id, more)| slot(id, more)).collect();
         std::fs::write(&config, text).expect("configuration");
         let library = pkcs11_tests::softhsm2(folder.path());
-        // SAFETY: all tests here wait for this place.
+        // SAFETY: every test in this file blocks until this fixture is initialised.
         unsafe { std::env::set_var("SOFTHSM2_CONF", folder.path().join("softhsm2.conf")) };
         let (ours, theirs) = (loaded(&pkcs11_tests::module_path()), loaded(library));
         ours.initialize(&config).expect("C_Initialize");
@@ -83,7 +83,7 @@ fn place() -> &'static Place {
     })
 }
 
-/// The first attributes of a template.
+/// Returns a template with only the class and the key type.
 fn of(class: CK_OBJECT_CLASS, key_type: CK_KEY_TYPE) -> Vec<Attribute> {
     vec![number(CKA_CLASS, class), number(CKA_KEY_TYPE, key_type)]
 }

@@ -1,8 +1,8 @@
-//! Deletion leaves nothing. Neither a key's bytes nor their encrypted form are in the token file, its log or the index
-//! beside it, whichever processes have the file open.
+//! Tests secure deletion. After a key is deleted, neither its bytes nor their ciphertext remain in the token file, the
+//! WAL or the WAL index, even while other processes have the file open.
 //!
-//! The keys are used by processes of their own (`role_user`). This one only looks at the file, which a process that has
-//! it open must not do.
+//! Child processes (`role_user`) use the keys. The test process only reads the raw files, which a process that has the
+//! token open must not do.
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{bytes, no, number, yes};
@@ -17,7 +17,7 @@ use std::time::Duration;
 
 const ALICE: &str = "alice:alice-9876";
 
-/// A role: alice's process, which makes keys of known bytes, uses them and destroys them.
+/// Child process, logged in as alice: creates keys with known values, reads them and destroys them.
 #[test]
 #[ignore = "a role of the tests below"]
 fn role_user() {
@@ -56,7 +56,7 @@ fn id(label: &str) -> Vec<u8> {
     value(label).iter().rev().take(20).map(|byte| byte ^ 0x55).collect()
 }
 
-/// Makes a token with the user alice. Returns its file.
+/// Creates a token with the user alice, and returns the path of its file.
 fn token(config: &Path) -> PathBuf {
     let made = Command::new(tool_path())
         .args(["cluster", "activate", "--label", "test", "--config"])
@@ -85,15 +85,14 @@ fn files(file: &Path) -> Vec<u8> {
     all
 }
 
-/// The traces that objects leave in the files: their encrypted bodies, their data keys and index terms, and the bytes
-/// of the keys themselves.
+/// The traces that objects leave in the files: their encrypted bodies, data keys, index terms and plaintext key values.
 struct Traces(Vec<(&'static str, Vec<u8>)>);
 
 const WINDOW: usize = 16;
 
 impl Traces {
-    /// The traces of objects that are not in `before`. A term that earlier objects have too (such as the class, or the
-    /// key type of the same owner) is no trace.
+    /// Collects the traces of the objects that are not in `before`. Index terms that earlier objects share (such as the
+    /// class, or the key type for the same owner) are excluded.
     fn of_new(file: &Path, before: &Objects, labels: &[&str]) -> Traces {
         let connection = Connection::open(file).expect("the file");
         let mut traces = Vec::new();
@@ -141,7 +140,8 @@ fn column(connection: &Connection, query: &str, object: &[u8]) -> Vec<Vec<u8>> {
 
 type Objects = Vec<Vec<u8>>;
 
-/// The ids of all objects. What owners said of a key outlives it on purpose (its owner is nobody), and has nothing of it.
+/// Returns the IDs of all objects. Ownerless records are skipped: they hold the restrictions that owners set on a key,
+/// outlive it on purpose, and contain none of its data.
 fn objects(file: &Path) -> Objects {
     let connection = Connection::open(file).expect("the file");
     let query = "SELECT id FROM records WHERE kind = 3 AND owner != x'ffffffffffffffffffffffffffffffff'";
@@ -150,7 +150,7 @@ fn objects(file: &Path) -> Objects {
     rows.map(|row| row.expect("id")).collect()
 }
 
-/// The traces before the deletion: all are encrypted forms or terms, and never the keys' own bytes.
+/// The kinds of traces expected before deletion: ciphertexts and index terms, never plaintext key values.
 const SEALED: [&str; 4] = ["body", "data key", "element", "term"];
 
 #[test]
@@ -167,7 +167,7 @@ fn nothing_is_left_of_a_deleted_key() {
         owner.ask(&format!("make {label}"));
         assert_eq!(other.ask(&format!("read {label}")), "true", "another process has it open");
     }
-    // An earlier form of a key is a trace, too: a rotation encrypts the key anew.
+    // Rotation re-encrypts the key, so its earlier ciphertext must be erased too.
     let all = Traces::of_new(&file, &before, &labels);
     assert_eq!(all.left(&file), SEALED);
     let rotated = strongroom(&config, &["key", "rotate", "renewed"]);
@@ -195,8 +195,8 @@ fn nothing_is_left_of_a_deleted_key() {
     assert!(strongroom(&config, &["verify"]).status.success());
 }
 
-/// A process that reads while a key is deleted keeps what it reads. When it is done, the traces go as soon as the
-/// process that deleted the key looks at the file again, or ends.
+/// An open read transaction keeps a deleted key's pages in the files. After it ends, the traces are erased as soon as
+/// the deleting process next accesses the file, or exits.
 #[test]
 fn a_reader_delays_it_and_no_more() {
     let (_folder, config) = cheap_config();
@@ -213,13 +213,13 @@ fn a_reader_delays_it_and_no_more() {
     assert_eq!(owner.number("destroy by-module"), CKR_OK);
     assert_eq!(traces.left(&file), SEALED, "the reader still needs it");
     reader.execute_batch("COMMIT").expect("its end");
-    // The module tries again at the earliest 50 ms after the last time.
+    // The module waits at least 50 ms before it retries the erasure.
     std::thread::sleep(Duration::from_millis(100));
     assert_eq!(owner.ask("read by-module"), "gone");
     assert_eq!(traces.left(&file), [""; 0]);
     owner.ask("make by-command");
     let traces = Traces::of_new(&file, &before, &["by-command"]);
-    // At its end, a command waits up to a second for readers. This one reads for a third of that.
+    // Before it exits, a command waits up to a second for readers. This reader takes a third of that.
     begin();
     let deleting = std::thread::spawn({
         let config = config.clone();

@@ -1,6 +1,6 @@
-//! The rules of derivation: what new keys inherit, several keys from one call, keys as inputs, wrong parameters, and
-//! what a base key's owner can forbid. The token has loosened rules, so that tests can read values that are hidden
-//! otherwise.
+//! Tests the rules of key derivation: inherited attributes, several keys from one call, keys as inputs, invalid
+//! parameters, and restrictions on the base key. The token's key rules are relaxed, so that the tests can read values
+//! that would otherwise be sensitive.
 
 use cryptoki_sys::*;
 use pkcs11_tests::derivation::{HKDF, chain, counter, data, derived_length, field, kdf, sp800_108};
@@ -17,7 +17,7 @@ fn at() -> (&'static Fixture, &'static Module, CK_SESSION_HANDLE) {
     (fixture, &fixture.module, fixture.open())
 }
 
-/// A key of known value to derive from.
+/// Creates a base key with a known value.
 fn base(session: CK_SESSION_HANDLE, more: &[Attribute]) -> CK_OBJECT_HANDLE {
     let known = [
         number(CKA_CLASS, CKO_SECRET_KEY),
@@ -78,7 +78,7 @@ fn secrets_that_a_program_brings_are_open() {
         [CKA_SENSITIVE, CKA_EXTRACTABLE, CKA_PRIVATE]
             .map(|kind| module.attribute(session, key, kind) == Ok(vec![CK_TRUE]))
     };
-    // A word that asks for no protection protects nothing.
+    // Attributes that request no protection do not make the key sensitive.
     let open = [&[][..], &[no(CKA_SENSITIVE)], &[yes(CKA_EXTRACTABLE)], &[no(CKA_WRAP_WITH_TRUSTED)]];
     for template in open {
         assert_eq!(protection(base(session, template)), [false, true, true]);
@@ -88,8 +88,8 @@ fn secrets_that_a_program_brings_are_open() {
     assert_eq!(protection(base(session, &[yes(CKA_TOKEN)])), [true, false, true], "and what stays");
 }
 
-/// With CKA_DERIVE_TEMPLATE, an owner limits the keys that are derived from theirs. Whoever may derive cannot ask for
-/// less protection, for a shorter key to guess it byte by byte, or for data instead.
+/// CKA_DERIVE_TEMPLATE lets an owner restrict derived keys. A caller cannot request less protection, a shorter key (to
+/// guess it byte by byte), or a data object instead of a key.
 #[test]
 fn an_owner_can_keep_derived_keys_closed() {
     let (_, module, session) = at();
@@ -128,7 +128,7 @@ fn derived_data_is_as_private_as_its_key() {
     }
 }
 
-/// HKDF's salt gives the same result as bytes and as a key. The key must be one that may derive.
+/// HKDF gives the same result whether the salt is passed as bytes or as a key. A salt key needs CKA_DERIVE.
 #[test]
 fn keys_as_inputs() {
     let (_, module, session) = at();
@@ -192,7 +192,7 @@ fn several(
         ulAdditionalDerivedKeys: keys.len() as CK_ULONG,
         pAdditionalDerivedKeys: keys.as_mut_ptr(),
     };
-    // The parameter lives on, but its lists only until the call is over.
+    // The parameter is leaked, but the lists that it points to are valid only until this function returns.
     let with = with(CKM_SP800_108_COUNTER_KDF, params);
     fixture().module.derive(session, with, base(session, &[]), first)
 }
@@ -201,7 +201,8 @@ fn readable(length: CK_ULONG) -> Vec<Attribute> {
     vec![number(CKA_VALUE_LEN, length), no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE)]
 }
 
-/// One call makes several keys, each from segments of its own. It makes all or none, and names the one at fault.
+/// One call derives several keys, each from separate PRF output blocks. It creates all or none, and marks the key whose
+/// template is invalid.
 #[test]
 fn several_keys_from_one_call() {
     let (_, module, session) = at();
@@ -209,7 +210,7 @@ fn several_keys_from_one_call() {
     let more = [readable(16), readable(48)];
     let first = several(session, &readable(48), &more, &mut handles).expect("three keys");
     let value = |key| module.attribute(session, key, CKA_VALUE).expect("value");
-    // The same stream in one piece, in segments of 32 bytes.
+    // The same key stream, derived in one piece. Its blocks are 32 bytes long.
     let fields = [counter(CK_SP800_108_ITERATION_VARIABLE, 8), data(b"label")];
     let with = sp800_108(CKM_SP800_108_COUNTER_KDF, CKM_SHA256_HMAC, &fields, b"");
     let stream = module.derived_value(session, with, base(session, &[]), 160).expect("derive");
@@ -233,7 +234,7 @@ fn several_keys_from_one_call() {
     assert_eq!(module.find(session, &[named]), Ok(vec![]));
 }
 
-/// Parameters that lack something, or have something that they may not have.
+/// Parameters with a missing, forbidden or invalid field are rejected.
 #[test]
 fn wrong_parameters() {
     let (_, module, session) = at();
@@ -300,7 +301,7 @@ fn passwords() {
         module.attribute(session, key, CKA_VALUE)
     };
     let newer = kdf(CKM_PKCS5_PBKD2, b"password");
-    // SAFETY: the parameter that `kdf` made.
+    // SAFETY: `kdf` built this parameter, with this type.
     let params = unsafe { *newer.pParameter.cast::<CK_PKCS5_PBKD2_PARAMS2>() };
     let length: &'static mut CK_ULONG = Box::leak(Box::new(8));
     let older = CK_PKCS5_PBKD2_PARAMS2 { ulPasswordLen: std::ptr::from_mut(length) as CK_ULONG, ..params };

@@ -1,5 +1,5 @@
-//! Processes that may not write the token file while others do, and disks without room. Processes that only read notice
-//! every change. A full disk neither locks users out nor lets anybody guess passwords.
+//! Tests read-only access to a token file that other processes write, and full disks. Read-only processes see every
+//! change. A full disk neither locks users out nor allows unlimited password guessing.
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{bytes, number, yes};
@@ -38,7 +38,7 @@ fn sign(module: &Module, session: CK_SESSION_HANDLE, key: CK_OBJECT_HANDLE) -> p
     check(call!(module, C_Sign, session, data.as_mut_ptr(), 32, signature.as_mut_ptr(), &mut length))
 }
 
-/// A role: a program that uses the token. It searches for each key only once and then keeps its handle.
+/// Child process: an application that uses the token. It searches for each key once and then caches its handle.
 #[test]
 #[ignore = "a role of the tests below"]
 fn role_client() {
@@ -47,7 +47,7 @@ fn role_client() {
     role::play(|word, rest| match word {
         "as" => {
             let user = rest.parse().expect("a user's number");
-            // SAFETY: plain system calls of a process with one thread that matters.
+            // SAFETY: plain system calls; no other thread of this process is doing any work.
             said(unsafe { libc::setgid(user) | libc::setuid(user) } as CK_RV)
         }
         "login" => code((|| {
@@ -72,7 +72,7 @@ fn role_client() {
     });
 }
 
-/// Asks until the answer is this one. A client that never notices the change fails the test.
+/// Repeats the request until it returns `expected`. Fails if the client never sees the change.
 fn hears(client: &mut Role, words: &str, expected: CK_RV) {
     let began = Instant::now();
     loop {
@@ -85,8 +85,7 @@ fn hears(client: &mut Role, words: &str, expected: CK_RV) {
     }
 }
 
-/// A token with a user and keys, which nobody has open. The process has only one module, so one place exists at a
-/// time.
+/// A closed token with a user and keys. The process has only one module, so only one fixture exists at a time.
 struct Place {
     module: Module,
     folder: PathBuf,
@@ -130,7 +129,8 @@ impl Place {
         std::fs::set_permissions(self.folder.join(name), PermissionsExt::from_mode(mode)).expect(name);
     }
 
-    /// A configuration with a seal key of its own for another Unix user, who may read the token.
+    /// Writes a configuration for the Unix user `nobody`, with a separate copy of the seal key and read access to the
+    /// token.
     fn for_nobody(&self) -> PathBuf {
         let theirs = self.folder.join("theirs");
         std::fs::create_dir(&theirs).expect("folder");
@@ -160,7 +160,7 @@ fn another_user_who_may_only_read_hears_of_every_change() {
     for key in ["first", "second", "third", "last"] {
         assert_eq!(reader.ask(&format!("sign {key}")), OK, "{key}");
     }
-    // Changes by a program that starts, stays open, and ends.
+    // Changes made by a process that opens the token, keeps it open, and then closes it.
     let session = place.open();
     place.destroy(session, "first");
     hears(&mut reader, "sign first", CKR_KEY_HANDLE_INVALID);
@@ -190,7 +190,7 @@ fn another_user_who_may_only_read_hears_of_every_change() {
 fn changes_that_a_user_may_not_read_close_the_token_to_them() {
     let folder = tempfile::tempdir().expect("folder");
     let place = Place::new(folder.path(), &["key"]);
-    // SQLite's log and index get the mode that the token's file has now.
+    // SQLite's WAL and WAL index are created with the token file's current mode.
     let session = place.open();
     make_key(&place.module, session, "another").expect("key");
     let config = place.for_nobody();
@@ -208,7 +208,7 @@ fn changes_that_a_user_may_not_read_close_the_token_to_them() {
     place.close();
 }
 
-/// Runs an ignored test of this file in a mount namespace of its own.
+/// Runs an ignored test of this file in a new mount namespace.
 fn among_own_mounts(name: &str) {
     let ran = Command::new("unshare")
         .arg("--mount")
@@ -283,7 +283,7 @@ fn role_full_disk() {
     let disk = tempfile::tempdir().expect("folder");
     mount(&["-t", "tmpfs", "-o", "size=16m", "tmpfs"], disk.path());
     let place = Place::new(disk.path(), &["key"]);
-    // Each login is by a new program, and the room that the last one freed is filled again.
+    // Each login runs in a new process, after refilling any space that the previous one freed.
     let login = |pin: &[u8], more: &[(&str, CK_RV)]| {
         fill(disk.path());
         let mut client = Role::start(&place.config(), "role_client");
@@ -305,14 +305,15 @@ fn role_full_disk() {
         assert_eq!(login(format!("wrong-{guess}").as_bytes(), &[]), said(CKR_PIN_INCORRECT));
     }
     assert_eq!(login(PIN, &[]), said(CKR_PIN_LOCKED));
-    // When there is room again, an officer ends the lock. The reserve for counting is made again, too.
+    // Once there is disk space again, an officer unlocks the user. This also recreates the reserve file used to count
+    // failed logins.
     std::fs::remove_file(disk.path().join("filler")).expect("filler");
     place.module.initialize(&place.config()).expect("C_Initialize");
     let session = place.module.session(RW).expect("session");
     place.module.login(session, CKU_SO, SO_PIN).expect("officer");
     place.module.init_pin(session, PIN).expect("C_InitPIN");
     place.close();
-    // Without the reserve, wrong passwords cannot be counted, so no password is tried at all.
+    // Without the reserve file, failed logins cannot be counted, so no password is checked at all.
     std::fs::remove_file(disk.path().join("token.db-reserve")).expect("reserve");
     let (right, wrong) = (login(PIN, &[]), login(b"a-wrong-one", &[]));
     assert_eq!((right, wrong), (said(CKR_DEVICE_MEMORY), said(CKR_DEVICE_MEMORY)));

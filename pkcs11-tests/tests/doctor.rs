@@ -1,4 +1,4 @@
-//! What `strongroom doctor` says before something fails.
+//! Tests the early warnings of `strongroom doctor`.
 
 mod vault;
 
@@ -6,7 +6,7 @@ use pkcs11_tests::clock::under_clock;
 use serde_json::Value as Json;
 use vault::Vault;
 
-/// What a command shows under a shifted clock, in JSON. The command may fail.
+/// Runs a command with a shifted clock and returns its JSON output. The command may fail.
 fn at(vault: &Vault, shift: &str, words: &[&str]) -> Json {
     let mut command = vault.command(&[words, &["--json"]].concat());
     let output = command.envs(under_clock(shift)).output().expect("strongroom");
@@ -14,7 +14,7 @@ fn at(vault: &Vault, shift: &str, words: &[&str]) -> Json {
     answer.get("shown").unwrap_or(&answer["data"]).clone()
 }
 
-/// State and finding of one of the doctor's checks; `None` if it is not in the list.
+/// Returns the state and the message of the named `doctor` check, or `None` if it is not reported.
 fn check(vault: &Vault, shift: &str, name: &str) -> Option<(String, String)> {
     let all = at(vault, shift, &["doctor", "--quick"]);
     let found = all["findings"].as_array().expect("findings").iter().find(|one| one["check"] == name)?;
@@ -39,7 +39,7 @@ fn a_certificate_that_ends_is_named() {
     }
 }
 
-/// pkcs11-provider gives up then, so a server that restarts stays down.
+/// pkcs11-provider refuses to log in when only one attempt is left, so a server that restarts would stay down.
 #[test]
 fn a_last_try_is_named() {
     let vault = Vault::new();

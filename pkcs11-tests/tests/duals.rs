@@ -1,5 +1,5 @@
-//! Two operations of one session over the same bytes. The results are those of each operation alone. A call that only
-//! asks for a length, or whose buffer is too small, changes neither operation.
+//! Tests the dual-function calls, such as C_DigestEncryptUpdate. Their results equal those of each operation alone. A
+//! length query, or a call whose buffer is too small, changes neither operation.
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{number, yes};
@@ -19,7 +19,7 @@ enum Dual {
 
 use Dual::*;
 
-/// A session of its own for each test.
+/// A separate session, with its keys, for each test.
 struct Run {
     at: &'static Fixture,
     session: CK_SESSION_HANDLE,
@@ -38,7 +38,7 @@ impl Run {
         Run { at, session, aes: at.module.aes(session), secret: at.module.secret(session) }
     }
 
-    /// Begins the two operations.
+    /// Initialises both operations.
     fn begin(&self, dual: Dual, mut cipher: CK_MECHANISM) {
         let (module, session) = (&self.at.module, self.session);
         let (mut digest, mut mac) = (mechanism(CKM_SHA256), mechanism(CKM_SHA256_HMAC));
@@ -72,7 +72,7 @@ impl Run {
         Ok(out)
     }
 
-    /// Ends the cipher, and returns what it still gives.
+    /// Finalises the cipher and returns its remaining output.
     fn end_cipher(&self, dual: Dual) -> Result<Vec<u8>> {
         let (mut out, mut length) = (vec![0; 256], 256);
         check(match dual {
@@ -95,7 +95,7 @@ impl Run {
         out
     }
 
-    /// Checks that the operation beside the cipher got exactly these bytes, and ends it.
+    /// Finalises the digest or MAC operation, and checks that its input was exactly `data`.
     fn took(&self, dual: Dual, data: &[u8]) {
         let (module, session, mut length) = (&self.at.module, self.session, 32);
         let (mut out, mut alone, (data, size)) = ([0; 32], [0; 32], given(data));
@@ -148,8 +148,8 @@ fn two_at_once_are_as_each_alone() {
                 run.begin(dual, mechanism(kind));
                 let mut plain: Vec<u8> =
                     sealed.chunks(part).flat_map(|part| run.update(dual, part).expect("update")).collect();
-                // The last call may give more data (padding, or all that waited for a tag). The caller has to pass
-                // those on.
+                // The final call may return more plaintext (the padded block, or everything that was held back until
+                // the tag was checked). The caller has to pass that to the other operation.
                 let handed = plain.clone();
                 plain.extend(run.end_cipher(dual).expect("final"));
                 assert_eq!(plain, DATA, "{kind:#x} {dual:?} in parts of {part}");
@@ -161,7 +161,7 @@ fn two_at_once_are_as_each_alone() {
     }
 }
 
-/// Between parts for both operations, there may be parts for only one of them.
+/// Single-function updates may be interleaved with dual-function updates.
 #[test]
 fn parts_for_one_between_parts_for_both() {
     let run = Run::new();
@@ -218,7 +218,7 @@ fn wrong_states_and_arguments() {
     let (place, absent) = (out.as_mut_ptr(), CKR_OPERATION_NOT_INITIALIZED);
     for dual in [DigestEncrypt, SignEncrypt, DecryptDigest, DecryptVerify] {
         assert_eq!(run.update(dual, DATA), Err(absent), "{dual:?}: neither");
-        // If only one of the operations runs, the call is refused, and that operation continues.
+        // If only one of the operations is active, the call is rejected and that operation stays active.
         run.begin(dual, mechanism(CKM_AES_CTR));
         run.end_cipher(dual).expect("end the cipher");
         assert_eq!(run.update(dual, DATA), Err(absent), "{dual:?}: no cipher");
@@ -236,7 +236,7 @@ fn wrong_states_and_arguments() {
         run.begin(dual, mechanism(CKM_AES_CTR));
         assert_eq!(run.raw(dual, (place, CK_ULONG::MAX), place, &mut length), CKR_ARGUMENTS_BAD);
         run.begin(dual, mechanism(CKM_AES_CTR));
-        // An empty part counts as one, so a call that does everything at once comes too late.
+        // An empty update still starts a multi-part operation, so a single-part call is no longer allowed.
         assert_eq!(run.update(dual, b""), Ok(vec![]));
         let (data, size) = given(DATA);
         let whole = match dual {
@@ -273,7 +273,7 @@ fn a_cipher_that_fails_leaves_the_other_as_it_was() {
     }
 }
 
-/// A key with CKA_ALWAYS_AUTHENTICATE needs its PIN here, too, before anything is done.
+/// A key with CKA_ALWAYS_AUTHENTICATE needs a context-specific login before a dual-function call processes any data.
 #[test]
 fn a_key_asks_for_its_pin() {
     let run = Run::new();
@@ -288,7 +288,7 @@ fn a_key_asks_for_its_pin() {
     };
     begin();
     assert_eq!(run.update(SignEncrypt, DATA), Err(CKR_USER_NOT_LOGGED_IN));
-    // The program may begin anew, or give the PIN and go on.
+    // The application may restart the operations, or log in and continue.
     begin();
     assert_eq!(run.update(SignEncrypt, DATA), Err(CKR_USER_NOT_LOGGED_IN));
     module.login(session, CKU_CONTEXT_SPECIFIC, PIN).expect("the PIN again");

@@ -1,5 +1,5 @@
-//! Programs that run for a long time: they call C_Finalize while other threads work, and open, use and close
-//! everything again and again. Nothing crashes, hangs or grows.
+//! Endurance test for long-running applications: calls C_Finalize while other threads are busy, and repeatedly opens,
+//! uses and closes sessions, objects and the library. Nothing may crash, hang or leak memory.
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{P256, number, yes};
@@ -67,7 +67,7 @@ fn finalise_under_load(module: &Module, config: &Path) {
     });
 }
 
-/// How many bytes many repetitions add to memory, after as many to warm up.
+/// Returns the growth of resident memory, in bytes, over `times` repetitions, after as many warm-up repetitions.
 fn growth(times: usize, mut work: impl FnMut()) -> usize {
     (0..times).for_each(|_| work());
     let before = resident();

@@ -1,5 +1,5 @@
-//! Token files that cannot be used, or only in part: missing and wrong seal keys, a newer format, file systems that
-//! refuse writes, bits flipped anywhere. Return codes are clear, nothing is lost, and altered data is never served.
+//! Tests token files that are partly or wholly unusable: missing or wrong seal keys, a newer format, read-only file
+//! systems and bit flips. Return codes are clear, nothing is lost, and corrupt data is never returned.
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{bytes, number, yes};
@@ -16,7 +16,7 @@ fn alone() -> MutexGuard<'static, ()> {
     LOCK.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The module, and a token with the library's log beside it.
+/// The module, and a token directory that also holds the module's log file.
 struct Place {
     module: Module,
     folder: tempfile::TempDir,
@@ -31,7 +31,7 @@ fn note_text(number: usize) -> Vec<u8> {
 }
 
 impl Place {
-    /// A token with a user and `NOTES` private notes; the library is finalised.
+    /// Creates a token with a user and `NOTE_COUNT` private data objects ("notes"), and finalises the library.
     fn new(extra: &str) -> Place {
         let (folder, config) = cheap_config();
         let text = std::fs::read_to_string(&config).expect("configuration");
@@ -76,7 +76,7 @@ impl Place {
         self.finalize();
     }
 
-    /// The log's text since the last call.
+    /// Returns what was logged since the last call.
     fn log(&self) -> String {
         let text = std::fs::read_to_string(self.path("log")).unwrap_or_default();
         let _ = std::fs::File::create(self.path("log"));
@@ -118,8 +118,8 @@ fn notes(module: &Module, session: CK_SESSION_HANDLE) -> Vec<usize> {
     served
 }
 
-/// Checks a file that cannot be used: every call gives the same code, the slot and its token are still present, and
-/// C_InitToken destroys nothing.
+/// Checks an unusable token file: every call returns the same code, the slot still reports a token, and C_InitToken
+/// destroys nothing.
 fn unusable(place: &Place, what: &str, word: &str) {
     let before = std::fs::read(place.path("token.db")).expect("token file");
     place.log();
@@ -228,12 +228,12 @@ fn other_formats_and_other_files() {
     place.whole("the file is back");
 }
 
-/// A role: a process that may not write the token. It gives up root first, if it has it.
+/// Child process without write access to the token. It first drops root privileges, if it has them.
 #[test]
 #[ignore = "a role of the test below"]
 fn role_reader() {
     let module = Module::load();
-    // SAFETY: plain system calls of a process with one thread that matters.
+    // SAFETY: plain system calls; no other thread of this process is doing any work.
     unsafe {
         if libc::geteuid() == 0 {
             assert_eq!((libc::setgid(65534), libc::setuid(65534)), (0, 0));
@@ -308,7 +308,7 @@ fn files_and_folders_that_take_no_writes() {
     ] {
         read_only(&place, what, files, folder);
     }
-    // A read-only copy of a token in the middle of work: the log beside the file holds the latest commits.
+    // A read-only copy of a token that was in use: its WAL holds the latest commits.
     std::fs::set_permissions(place.path("token.db"), PermissionsExt::from_mode(0o600)).expect("mode");
     place.initialize();
     let session = place.module.session(RW).expect("session");
@@ -332,8 +332,9 @@ fn files_and_folders_that_take_no_writes() {
     read_only(&copy, "a copy with its log", 0o400, 0o500);
 }
 
-/// Flips one bit in every `stride` bytes of a file. Either nothing changes, or `strongroom verify` notices it; the
-/// module returns no altered note and does not crash.
+/// Flips one bit in every `stride` bytes of a file, one at a time. Each flip is either harmless or detected by
+/// `strongroom verify`; the module never returns a corrupt note or crashes. Returns the number of flips, and how many
+/// were detected.
 fn flips(place: &Place, file: &str, stride: usize, others: &[&str]) -> (usize, usize) {
     let keep: Vec<_> = [&[file], others]
         .concat()
@@ -394,7 +395,7 @@ fn a_flipped_bit_anywhere() {
     place.whole("put back");
 }
 
-/// SQLite continues to write to a file that was moved or deleted, as if nothing were lost.
+/// SQLite itself would keep writing to a moved or deleted file without reporting an error.
 #[test]
 fn a_file_taken_away_takes_no_writes() {
     let _alone = alone();

@@ -1,5 +1,5 @@
-//! What people meet on their first day: a token in one step, commands without a user's name, paths and configurations
-//! as people write them, and messages that say what happened.
+//! Tests a new user's first steps: one-step token creation, commands without `--user`, hand-written paths and
+//! configurations, and informative messages.
 
 #[path = "first_day/commands.rs"]
 mod commands;
@@ -14,7 +14,7 @@ fn words(ran: &Output) -> String {
     String::from_utf8_lossy(&[&ran.stdout[..], &ran.stderr].concat()).into_owned()
 }
 
-/// Runs a line of shell with a new home and no configuration.
+/// Runs a shell command line with a clean environment and the given home directory.
 fn fresh(home: &Path, line: &str) -> Output {
     let tool = pkcs11_tests::tool_path().canonicalize().expect("the strongroom command: build it first");
     let path = std::env::var("PATH").unwrap_or_default();
@@ -58,13 +58,13 @@ fn who_acts_where_nobody_is_named() {
     done("strongroom key create signing");
     assert!(done("strongroom key list").contains("alice"));
     done("STRONGROOM_PIN=12345678 strongroom key info signing");
-    // The default user goes before others. A user who forgets to give another name gets a message about it.
+    // The default user takes precedence. Someone who forgets `--user` gets a hint.
     done("strongroom user create user");
     let wrong = words(&fresh(home.path(), "STRONGROOM_PASSWORD=alices strongroom key list"));
     assert!(wrong.contains("The password of user is wrong") && wrong.contains("--user NAME"), "{wrong}");
 }
 
-/// Each line with a part of what it must say.
+/// Each row is a command line and a text that its output must contain.
 #[test]
 fn advice_that_leads_on() {
     let home = tempfile::tempdir().expect("folder");
@@ -120,7 +120,7 @@ fn paths_and_configurations_as_people_write_them() {
     assert!(words(&state(b"# M\xfcnchen\n")).contains("line 1 is no text in UTF-8"));
     let empty = state(b"\n");
     assert!(empty.status.success() && empty.stderr.is_empty(), "{}", words(&empty));
-    // If an earlier version made a folder called `~`, it stays the token's folder.
+    // If an earlier version created a directory literally named `~`, the token stays there.
     std::fs::create_dir_all(home.join("~/old")).expect("folder");
     std::fs::write(home.join("~/old/token.db"), "").expect("file");
     assert!(
@@ -181,7 +181,7 @@ fn messages_say_what_happened() {
     ]);
 }
 
-/// Two Unix users share a token that neither of them made, and a third is not in the group.
+/// Two Unix users share a token that neither of them created. A third user, outside the group, is denied.
 #[test]
 #[ignore = "needs root"]
 fn as_root_a_group_shares_a_token() {
@@ -195,7 +195,7 @@ fn as_root_a_group_shares_a_token() {
     let run = |user: u32, group: u32, words: &[&str]| {
         let mut command = Command::new("setpriv");
         command.args([format!("--reuid={user}"), format!("--regid={user}"), format!("--groups={group}")]);
-        // With the strictest umask that people use.
+        // Use the strictest common umask.
         command.args(["bash", "-c", "umask 077; exec \"$0\" \"$@\""]).arg(at("strongroom")).args(words);
         command
             .current_dir(place.path())
@@ -221,7 +221,7 @@ fn as_root_a_group_shares_a_token() {
     }
     done(0, &["seal", "rotate"]);
     done(second, &["key", "list"]);
-    // A third user has a token at home.
+    // The third user has a token in their own home directory.
     std::fs::create_dir_all(at(".local/share/strongroom")).expect("folder");
     std::fs::write(at(".local/share/strongroom/token-0.db"), "").expect("file");
     for command in [&["status"][..], &["key", "list"], &["doctor", "--quick"]] {
@@ -255,7 +255,7 @@ fn as_root_a_group_shares_a_token() {
     assert!(words(&run(first, group, &["key", "list"])).contains("may be read by others"));
 }
 
-/// Whatever root makes for a token is its owner's, who goes on with it.
+/// Files that root creates for a token belong to the token's owner, who can keep using them.
 #[test]
 #[ignore = "needs root"]
 fn as_root_the_owner_keeps_everything() {
@@ -286,7 +286,7 @@ fn as_root_the_owner_keeps_everything() {
         done(user, "./strongroom key import key.pem --skip-existing");
         done(user, "./strongroom backup create --passphrase-file words");
         done(user, "./strongroom backup create --passphrase-file words --folder far/away");
-        // A program, which keeps the log and the trace.
+        // Load the module, which writes the log and the trace.
         done(user, "pkcs11-tool --module ./libstrongroom.so --list-slots");
     }
     let mut folders = vec![place.path().to_owned()];

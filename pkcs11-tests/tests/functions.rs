@@ -1,5 +1,5 @@
-//! Calls every function of PKCS#11 3.2 as it is meant to be called. A function that is not called, or not listed, fails the
-//! test.
+//! Smoke test that calls every PKCS#11 3.2 function with valid arguments. The test fails if a listed function is not
+//! called, or a called one is not listed.
 
 #[path = "functions/life.rs"]
 mod life;
@@ -34,7 +34,7 @@ const FUNCTIONS: &str = "
     C_WrapKeyAuthenticated C_UnwrapKeyAuthenticated
 ";
 
-/// Proper answers that are not CKR_OK. Tokens neither come nor go, and a call is done when it returns.
+/// Functions whose correct result is not CKR_OK: tokens are never inserted or removed, and all calls are synchronous.
 const OTHERWISE: [(&str, CK_RV); 6] = [
     ("C_GetFunctionStatus", CKR_FUNCTION_NOT_PARALLEL),
     ("C_CancelFunction", CKR_FUNCTION_NOT_PARALLEL),

@@ -1,11 +1,11 @@
-//! Everyday tasks take time in proportion to the token's size: with ten times the keys, ten times as long.
+//! Scalability tests: everyday tasks take time linear in the token's size.
 //!
-//! The tests measure processor time, which is the same on a busy machine, and compare it with that for a smaller token
-//! on the same machine. GROWTH=KEYS,USERS (`ci/soak`) makes a token of that size with a release build. Then a list may
-//! take at most a tenth of a millisecond for each line.
+//! The tests measure CPU time, which does not depend on the machine's load, and compare it with the time for a token a
+//! tenth of the size. `GROWTH=KEYS,USERS` (`ci/soak`) creates a token of that size with a release build; a listing may
+//! then take at most 0.1 ms per line.
 //!
-//! Searches and `key list` also run through a service, whose processor time is measured. The cost of searches in the
-//! process is counted in instructions, by callgrind.
+//! Searches and `key list` also run through a service, whose CPU time is measured. The cost of in-process searches is
+//! counted in instructions, with callgrind.
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{Attribute, bytes, number, template, yes};
@@ -18,21 +18,22 @@ use std::process::{Command, Stdio};
 use std::ptr::null_mut;
 use std::time::{Duration, Instant};
 
-/// The most that ten times the size may cost. Linear work costs ten times as much; work that looks at everything for
-/// each item costs a hundred times.
+/// The maximum slowdown for a token of ten times the size. Linear work takes 10 times as long, quadratic work 100
+/// times.
 const MOST: u32 = 16;
-/// The same for a service. Its time has no fixed cost of starting a process, and the smaller one is only some 20 ms.
+/// The maximum slowdown for a service. Its time includes no fixed start-up cost, and is only about 20 ms for the
+/// smaller token.
 const MOST_AT_SERVICE: u32 = 32;
-/// Processor time of a release build for each key, user or entry that a list shows.
+/// The maximum CPU time of a release build for each key, user or audit entry listed.
 const EACH: Duration = Duration::from_micros(100);
 
-/// So many keys have the CKA_ID [`SHARED_ID`], whatever the size of the token.
+/// The number of keys whose CKA_ID is [`SHARED_ID`], whatever the size of the token.
 const FEW: usize = 40;
 const SHARED_ID: &[u8] = b"few";
 
-/// The most instructions of a release build for the searches of [`role_search`], among 1,000 and among 10,000 keys.
-/// They are the counts of commit 639b18e. The first list of all handles has a twentieth more: it also scans the records of
-/// this token's 600 users.
+/// Instruction limits of a release build for the searches of [`role_search`], among 1,000 and among 10,000 keys. They
+/// are the counts at commit 639b18e. The first search for all handles gets 5% more, because it also scans the records
+/// of this token's 600 users.
 const CEILINGS: [(&str, [u64; 2]); 4] = [
     ("40 keys, first search", [4_800_000; 2]),
     ("40 keys, second search", [193_000; 2]),
@@ -40,7 +41,7 @@ const CEILINGS: [(&str, [u64; 2]); 4] = [
     ("all handles, second search", [2_040_000, 18_300_000]),
 ];
 
-/// Makes AES keys on the token in several threads, which share the waits for the disk.
+/// Generates AES token keys in several threads, so that their disk waits overlap.
 fn make_keys(module: &Module, numbers: std::ops::Range<usize>) {
     let threads = 8;
     std::thread::scope(|scope| {
@@ -60,7 +61,7 @@ fn make_keys(module: &Module, numbers: std::ops::Range<usize>) {
     });
 }
 
-/// Makes users, all in one login of an officer.
+/// Creates users, all within one officer login.
 fn make_users(config: &Path, numbers: std::ops::Range<usize>) {
     let lines: String = numbers.map(|user| format!("user create user-{user}\n")).collect();
     let script = config.with_file_name("users");
@@ -80,7 +81,7 @@ fn command(config: &Path, words: &[&str]) -> Command {
     command
 }
 
-/// The processor time of a command, and how many lines it writes.
+/// Runs a command. Returns its CPU time and the number of lines that it printed.
 // wait4 waits for the child, and clippy looks for Child::wait.
 #[allow(clippy::zombie_processes)]
 fn run(config: &Path, words: &[&str]) -> (Duration, usize) {
@@ -88,7 +89,7 @@ fn run(config: &Path, words: &[&str]) -> (Duration, usize) {
     let mut said = String::new();
     child.stdout.take().expect("output").read_to_string(&mut said).expect("text");
     let (mut status, mut usage) = (0, std::mem::MaybeUninit::<libc::rusage>::zeroed());
-    // SAFETY: both are ours, and the child is waited for by nobody else.
+    // SAFETY: both pointers refer to locals, and nothing else waits for this child.
     let ended = unsafe { libc::wait4(child.id() as i32, &mut status, 0, usage.as_mut_ptr()) };
     assert!(ended > 0 && status == 0, "{words:?}: {status}");
     // SAFETY: zeroed, and filled by wait4.
@@ -97,8 +98,8 @@ fn run(config: &Path, words: &[&str]) -> (Duration, usize) {
     (time(usage.ru_utime) + time(usage.ru_stime), said.lines().count())
 }
 
-/// Makes a tenth of the keys and users, and then the rest. Returns the processor time of each list for both sizes.
-/// `at_each_size` gets the token's configuration, which has no session meanwhile, and its number of keys.
+/// Creates a tenth of the keys and users, and then the rest. Returns the CPU time of each listing at both sizes.
+/// `at_each_size` is called, while no session is open, with the token's configuration and its number of keys.
 fn lists(
     keys: usize,
     users: usize,
@@ -132,7 +133,7 @@ fn lists(
     times.into()
 }
 
-/// At a terminal, only a part of a very long list of keys is opened (`script` gives the command a terminal).
+/// Checks that on a terminal (provided by `script`), `key list` decrypts only the first part of a very long list.
 fn a_terminal_shows_a_page(config: &Path, keys: usize) {
     let words = format!("{} key list --config {}", tool_path().display(), config.display());
     let mut script = Command::new("script");
@@ -165,7 +166,7 @@ fn search(
 /// The processor time that a service has used so far, in all its threads.
 fn processor_time(service: &Service) -> Duration {
     let (mut clock, mut time) = (0, libc::timespec { tv_sec: 0, tv_nsec: 0 });
-    // SAFETY: both results are ours, and the process is a child that was not waited for.
+    // SAFETY: both pointers refer to locals, and the process is a child that has not been reaped.
     unsafe {
         assert_eq!(libc::clock_getcpuclockid(service.process() as i32, &mut clock), 0);
         assert_eq!(libc::clock_gettime(clock, &mut time), 0);
@@ -173,7 +174,8 @@ fn processor_time(service: &Service) -> Duration {
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }
 
-/// Searches and lists all keys at a socket. Returns the service's processor time for the searches, and for the list.
+/// Searches for and lists all keys through a service's socket. Returns the service's CPU time for the searches and for
+/// the listing.
 fn through_a_service(module: &Module, config: &Path, keys: usize) -> [Duration; 2] {
     let service = Service::start(config);
     module.initialize(&service.client).expect("C_Initialize");
@@ -204,7 +206,7 @@ fn through_a_service(module: &Module, config: &Path, keys: usize) -> [Duration; 
     [searched - start, processor_time(&service) - before_list]
 }
 
-/// The searches of [`CEILINGS`], in a new process.
+/// Child process: runs the searches of [`MAX_INSTRUCTIONS`].
 #[test]
 #[ignore = "the role that is counted"]
 fn role_search() {
@@ -226,7 +228,7 @@ fn while_counting(work: &mut dyn FnMut()) {
     work();
 }
 
-/// The instructions of each search of [`role_search`].
+/// Returns the instruction count of each search in [`role_search`].
 fn count_instructions(config: &Path) -> [u64; 4] {
     let folder = tempfile::tempdir().expect("temporary folder");
     let out = folder.path().join("counts");
@@ -244,7 +246,7 @@ fn count_instructions(config: &Path) -> [u64; 4] {
     })
 }
 
-/// `counts`: those of [`count_instructions`] among 1,000 and among 10,000 keys.
+/// Checks the results of [`count_instructions`] for 1,000 and for 10,000 keys against the limits.
 fn check_instructions(counts: [[u64; 4]; 2]) {
     let is_release_build = module_path().to_string_lossy().contains("/release/");
     println!("instructions of searches: {counts:?}");

@@ -1,5 +1,5 @@
-//! What a C programmer gets: the header has the same types as the Rust code, and the module exports the right names.
-//! Nothing here calls the module.
+//! Tests the C interface: the header's types match the Rust ones, and the module exports the right symbols. Nothing
+//! here calls the module.
 
 use cryptoki_sys::*;
 use pkcs11_tests::module_path;
@@ -116,8 +116,8 @@ fn structures_have_the_size_of_their_types() {
     }
 }
 
-/// Nothing runs when the process ends or the program closes the module. The module's names refer to its own code
-/// first, and it needs no library except C's own.
+/// The library has no finalisers and is never unloaded. Its symbols bind to its own definitions first, and it depends
+/// only on the C runtime libraries.
 #[test]
 fn the_library_stays_and_needs_nobody() {
     let ran = Command::new("readelf").args(["-dW"]).arg(module_path()).output().expect("readelf");

@@ -1,5 +1,5 @@
-//! AWS CloudHSM's tables of attributes. Templates may have the same attributes here. In a slot with CloudHSM's
-//! defaults, missing attributes get the same values as there.
+//! Tests against the attribute tables of AWS CloudHSM. Templates may specify the same attributes in Strongroom. In a
+//! slot with CloudHSM's defaults, omitted attributes get the same values as in CloudHSM.
 
 use crate::{At, of, place};
 use cryptoki_sys::*;
@@ -18,7 +18,7 @@ const ALL: &[Row] = &[
 ];
 /// Defaults of secret and private keys.
 const HIDDEN: &[Row] = &[(CKA_SENSITIVE, true), (CKA_EXTRACTABLE, true), (CKA_WRAP_WITH_TRUSTED, false)];
-/// Defaults of generated secret keys, and of those made in another way.
+/// Defaults of generated secret keys. `NOT_GENERATED` has those of all other secret keys.
 const GENERIC: &[Row] = &[(CKA_SIGN, true), (CKA_VERIFY, true)];
 const NOT_GENERATED: &[Row] = &[(CKA_SIGN, false), (CKA_VERIFY, false)];
 const AES: &[Row] = &[
@@ -31,8 +31,8 @@ const AES: &[Row] = &[
 const PUBLIC: &[Row] = &[(CKA_VERIFY, false), (CKA_ENCRYPT, false), (CKA_WRAP, false), (CKA_TRUSTED, false)];
 const PRIVATE: &[Row] = &[(CKA_SIGN, false), (CKA_DECRYPT, false), (CKA_UNWRAP, false)];
 
-/// Compares two keys that must be the same: one from a template that names every attribute, in a slot without the
-/// setting, and one from a bare template, in a slot with it.
+/// Checks that two keys have the same attributes: one from a template that specifies them all, in a slot without the
+/// setting, and one from a minimal template, in a slot with it.
 fn is_as_there(what: &str, rows: &[&[Row]], make: impl Fn(At, &[Attribute]) -> CK_OBJECT_HANDLE) {
     let (own, cloudhsm) = (place().own, place().cloudhsm);
     let rows: Vec<_> = rows.iter().copied().flatten().collect();

@@ -1,4 +1,4 @@
-//! Programs use keys whose templates name only what matters to them, under the defaults of each token.
+//! Tests that applications with minimal key templates work under each `defaults` setting.
 
 use crate::{At, of, place};
 use cryptoki_sys::*;
@@ -37,7 +37,7 @@ fn what_a_template_says_wins() {
     }
 }
 
-/// A key that is asked to wrap and unwrap does so, and one that is asked to derive derives.
+/// A key whose template requests wrapping and unwrapping, or derivation, can be used for it.
 #[test]
 fn keys_do_what_they_are_asked_for() {
     for (defaults, at) in slots() {
@@ -72,7 +72,7 @@ fn keys_do_what_they_are_asked_for() {
     }
 }
 
-/// A template that contradicts itself or a rule gets the same code under all defaults.
+/// A template that is inconsistent or breaks a key rule gets the same error code under every `defaults` setting.
 #[test]
 fn what_is_refused_is_refused_under_each() {
     for (defaults, at) in slots() {

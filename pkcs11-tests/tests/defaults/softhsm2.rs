@@ -1,4 +1,4 @@
-//! Gives the same bare templates to SoftHSM2 and to a slot with its defaults.
+//! Differential test: passes the same minimal templates to SoftHSM2 and to a slot with SoftHSM2's defaults.
 
 use crate::{At, of, place};
 use cryptoki_sys::*;
@@ -28,7 +28,7 @@ const FLAGS: &[(&str, CK_ATTRIBUTE_TYPE)] = &[
     ("CKA_ALWAYS_AUTHENTICATE", CKA_ALWAYS_AUTHENTICATE),
 ];
 
-/// An object of each kind, made in each way, from templates with no more than they need.
+/// Creates an object of each kind by each method, from minimal templates.
 fn objects(at: At) -> Vec<(&'static str, CK_OBJECT_HANDLE)> {
     let mut made = Vec::new();
     let open = [yes(CKA_EXTRACTABLE), no(CKA_SENSITIVE)];
@@ -100,8 +100,8 @@ fn a_bare_template_gives_what_softhsm2_gives() {
             }
         }
     }
-    // The rules against attacks leave out these defaults: a key that works on data does not unwrap, and no key that
-    // can be read comes from a hidden one.
+    // The key protection rules override these defaults: a key with a data usage cannot unwrap, and a key derived from a
+    // sensitive key cannot be readable.
     let left_out = [
         "AES key: CKA_UNWRAP",
         "created AES key: CKA_UNWRAP",

@@ -18,7 +18,7 @@ fn fails(home: &Path, code: i32, line: &str) -> String {
     words(&ran)
 }
 
-/// A home without a token, in which logins are quick.
+/// Creates a home directory with no token, configured with a cheap KDF.
 fn empty_home() -> tempfile::TempDir {
     let home = tempfile::tempdir().expect("folder");
     let folder = home.path().join(".config/strongroom");
@@ -47,7 +47,7 @@ fn public_files_follow_the_umask_and_secret_files_do_not() {
         ("certificate request signing", true),
         ("crypto sign signing --data x", true),
         ("crypto encrypt data --data x", true),
-        // Reads the file of the line before.
+        // Reads the output file of the previous command.
         ("crypto decrypt data 4", false),
         ("audit export", false),
         ("backup recovery-key generate", false),
@@ -125,7 +125,7 @@ fn init_explains_its_prompts_and_asks_again_after_a_mistake() {
 fn verify_recognises_der_and_needs_no_password() {
     let home = home_with_keys();
     let home = home.path();
-    // The officer's password stays in the environment: it is no reason to ask for the user's.
+    // The officer's password stays in the environment; that must not trigger a prompt for the user's.
     let verify = "env -u STRONGROOM_PASSWORD strongroom crypto verify signing --signature-path";
     for (format, other) in [("der", "raw"), ("raw", "der")] {
         succeeds(
@@ -202,7 +202,7 @@ fn a_label_that_is_taken_has_a_way_out() {
     assert_eq!(json(home, "strongroom key info signing --json")["id"], id);
     assert!(fails(home, 1, "strongroom key create signing --type P-384 --skip-existing").contains("P-256"));
     assert!(at_a_terminal(home, r"no\n", "strongroom key create signing").contains("No key was made"));
-    // A script that does not ask for it gets a second key, as before.
+    // For compatibility, a script without `--skip-existing` gets a second key.
     succeeds(home, "strongroom key create signing");
     let id = id.as_str().expect("id");
     for command in ["key info signing", "key export signing", "crypto sign signing --data x"] {
@@ -241,7 +241,7 @@ fn since_takes_days_by_name_and_the_times_of_the_log() {
     assert!(first.trim_start().starts_with("1 "), "{all}");
     assert!(since(&time(second)).starts_with(second));
     assert!(since(&time(first)[..16].replace('T', " ")).starts_with(first));
-    // The login of this command is of today, also just after midnight.
+    // This command's own login is logged today, even just after midnight.
     assert!(!since("today").is_empty());
     fails(home, 2, "strongroom audit list --since someday");
 }
@@ -310,8 +310,9 @@ fn every_password_file_is_read_in_one_way() {
     assert!(users["users"].as_array().expect("users").iter().all(|user| user["failures"] == 0), "{users}");
 }
 
-/// Builds up to 02bb76b took the bytes of a seal's passphrase file undecoded. Today's build seals a token with the same bytes
-/// if a byte-order mark stands before them, because it decodes a file only once.
+/// Builds up to 02bb76b used the raw bytes of a seal's passphrase file, without decoding them. To create such a token
+/// with the current build, the test prefixes a byte-order mark: a file is decoded only once, so the same raw bytes
+/// remain.
 #[test]
 fn a_token_sealed_with_an_undecoded_passphrase_file_opens() {
     for undecoded in ["\u{feff}a passphrase".as_bytes().to_vec(), utf16("a passphrase")] {

@@ -1,4 +1,4 @@
-//! The module from C_Initialize to C_Finalize, and the answer of each function.
+//! Drives the module from C_Initialize to C_Finalize, and records each function's return code.
 
 use cryptoki_sys::*;
 use pkcs11_tests::{Module, PIN, RW, SO_PIN, call};
@@ -15,7 +15,7 @@ pub struct Life {
     _folder: tempfile::TempDir,
 }
 
-/// Makes a call, and notes its code as the answer of that function.
+/// Calls a PKCS#11 function and records its return code.
 #[macro_export]
 macro_rules! shown {
     ($life:expr, $name:ident $(, $argument:expr)* $(,)?) => {{
@@ -30,7 +30,7 @@ pub fn given(data: &[u8]) -> (*mut u8, CK_ULONG) {
 }
 
 impl Life {
-    /// With a configuration in a folder that is removed at the end.
+    /// Takes a configuration, and its temporary directory, which is removed on drop.
     pub fn new((folder, config): (tempfile::TempDir, PathBuf)) -> Life {
         let (session, answers) = (Cell::new(0), RefCell::default());
         Life { module: Module::load(), session, answers, config, _folder: folder }
@@ -40,12 +40,13 @@ impl Life {
         assert_eq!(self.answers.borrow_mut().insert(function, code), None, "{function} is shown twice");
     }
 
-    /// What each function answered.
+    /// The recorded return code of each function.
     pub fn answers(&self) -> BTreeMap<&'static str, CK_RV> {
         self.answers.borrow().clone()
     }
 
-    /// Calls everything up to a session with the user, which is [`Life::session`] from then on.
+    /// Calls the functions from C_Initialize up to the user's login, and stores the session in
+    /// [`CallRecorder::session`].
     pub fn begin(&self) {
         let mut text = self.config.to_str().expect("path").as_bytes().to_vec();
         text.push(0);

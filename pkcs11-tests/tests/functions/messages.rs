@@ -1,4 +1,4 @@
-//! The message-based functions.
+//! Calls each message-based encryption and signature function once.
 
 use crate::life::{Life, given};
 use crate::shown;

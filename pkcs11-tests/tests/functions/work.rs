@@ -1,4 +1,4 @@
-//! Objects, keys, and operations with them.
+//! Calls each object, key management and cryptographic function once.
 
 use crate::life::{Life, given};
 use crate::shown;
@@ -14,7 +14,7 @@ pub const DATA: &[u8] = &[7; 32];
 pub struct Keys {
     pub aes: CK_OBJECT_HANDLE,
     pub rsa: Pair,
-    /// Its value may be read.
+    /// A secret key whose value can be read.
     pub open: CK_OBJECT_HANDLE,
 }
 
