@@ -1,4 +1,5 @@
-//! A key pair is rotated while servers use it. A label always finds a key and the certificate that belongs to it.
+//! Tests the rotation of a key pair while servers use it. At every stage, a label must find a key and its matching
+//! certificate.
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{P256, bytes, number, yes};
@@ -12,7 +13,7 @@ use std::sync::OnceLock;
 const SHARED_WITH: CK_ATTRIBUTE_TYPE = CKA_VENDOR_DEFINED | 0x5352_0003;
 const NOT_PERMITTED: CK_RV = CKR_KEY_FUNCTION_NOT_PERMITTED;
 
-/// A token, and a module that has it open like a server. Each test has its own key pair.
+/// A token, and a logged-in module that keeps it open as a server would. Each test has its own key pair.
 struct House {
     module: Module,
     session: CK_SESSION_HANDLE,
@@ -20,14 +21,14 @@ struct House {
     config: PathBuf,
 }
 
-/// What a server holds after it has looked for a label.
+/// The private key and certificate's public key that a server holds after looking up a label.
 #[derive(Debug, PartialEq)]
 struct Server {
     key: CK_OBJECT_HANDLE,
     public: Vec<u8>,
 }
 
-/// The token of this process, with a key pair of this label.
+/// Returns the fixture shared by all tests in this process, after generating a key pair with this label.
 fn house(label: &str) -> &'static House {
     static HOUSE: OnceLock<House> = OnceLock::new();
     let house = HOUSE.get_or_init(|| {
@@ -78,7 +79,7 @@ impl House {
         self.module.attribute(self.session, object, CKA_PUBLIC_KEY_INFO).expect("public key")
     }
 
-    /// Starts a server, which takes the key and the certificate with this label.
+    /// Simulates a server's start: looks up the key and the certificate with this label, and checks that they match.
     fn start(&self, label: &str) -> Server {
         let key = self.one(label, CKO_PRIVATE_KEY);
         let public = self.public_info(self.one(label, CKO_CERTIFICATE));
@@ -92,7 +93,7 @@ impl House {
         check(call!(self.module, C_Sign, self.session, data.as_mut_ptr(), 32, out.as_mut_ptr(), &mut length))
     }
 
-    /// A certificate for the key with this label, in a file `LABEL.crt`, from an authority made for it.
+    /// Issues a certificate for the key with this label from a throwaway CA. Returns the file name, `LABEL.crt`.
     fn certificate(&self, label: &str) -> String {
         self.done(&["key", "generate-file", label, "--out", &format!("{label}.pem")]);
         let made = Command::new("sh")
@@ -124,7 +125,8 @@ fn a_web_server_has_a_key_and_its_certificate_at_every_start() {
     assert_eq!((&rotated["version"], &rotated["waits"]), (&2.into(), &true.into()));
     assert_eq!(house.start("web"), running, "nothing has changed for a server");
     assert_eq!(house.sign(running.key), Ok(()));
-    // A second call gives the same version. A user who gets a share meanwhile gets one of the next version, too.
+    // A second call returns the same pending version. A user with whom the key is shared meanwhile also gets access to
+    // that version.
     assert_eq!(house.done(&["key", "rotate", "web"]), rotated);
     house.done(&["key", "share", "web", "bob"]);
     house.done(&["certificate", "import", &house.certificate("web.next")]);
@@ -178,11 +180,11 @@ fn a_stolen_key_signs_no_more() {
     assert_eq!((&rotated["version"], &rotated["key"]), (&3.into(), &"stolen".into()));
     let newest = house.one("stolen", CKO_PRIVATE_KEY);
     assert_eq!(house.sign(newest), Ok(()));
-    // Whoever could use the stolen key could also use the version beside it.
+    // Anyone who could use the stolen key could also use the pending version.
     assert_eq!([house.sign(stolen), house.sign(waiting)], [Err(NOT_PERMITTED); 2]);
 }
 
-/// Runs the command at a terminal, which `script` provides, and types the answer.
+/// Runs `key rotate` in a pseudo-terminal provided by `script`, and types `answer` at the prompt.
 fn at_a_terminal(house: &House, answer: &str) -> Output {
     let command = house.command(&["key", "rotate", "asked"]);
     let words = std::iter::once(command.get_program()).chain(command.get_args());

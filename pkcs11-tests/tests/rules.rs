@@ -1,5 +1,5 @@
-//! The library's rules, one after the other in one process: initialisation, slots, sessions, logins, lock-out,
-//! finalisation. This is one test, because it changes state that all parts share.
+//! Tests the module's life cycle in one process: initialisation, slots, sessions, logins, lockout and finalisation. It
+//! is a single test, because each part changes state that the others share.
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{Attribute, P256, bytes, no, number, yes};
@@ -60,7 +60,8 @@ fn slots_before_a_token(module: &Module) {
     assert_eq!(no_event, CKR_NO_EVENT);
 }
 
-/// OpenSSL's provider brings keys from files like this. What stays, and what says that it is private, needs a login.
+/// Imports session keys without a login, as OpenSSL's provider does for keys from files. Token objects and private
+/// objects still need a login.
 fn bring_keys_without_a_login(module: &Module, session: CK_SESSION_HANDLE, secret: &[Attribute]) {
     let private = [
         number(CKA_CLASS, CKO_PRIVATE_KEY),

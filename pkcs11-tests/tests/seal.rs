@@ -1,5 +1,6 @@
-//! The seals that open a token's file, through `strongroom seal` and the module: several seals of one token, each kind
-//! of seal, their exchange while programs work, a kill at every step of that, and what is refused.
+//! Tests the seals (key-encryption keys) that open a token file, through `strongroom seal` and the module: multiple
+//! seals on one token, each kind of seal, rotation under load, a crash at every step of a rotation, and rejected
+//! commands.
 
 #[path = "seal/place.rs"]
 mod place;
@@ -20,7 +21,7 @@ use std::ptr::null_mut;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-/// The process has only one module, so one test runs at a time.
+/// Serialises the tests, because a process can load the module only once.
 static ONE: Mutex<()> = Mutex::new(());
 
 fn sign(module: &Module, session: CK_SESSION_HANDLE, key: CK_OBJECT_HANDLE) -> CK_RV {
@@ -35,7 +36,7 @@ fn the_key(module: &Module, session: CK_SESSION_HANDLE) -> CK_OBJECT_HANDLE {
     module.find(session, &[bytes(CKA_LABEL, b"key")]).expect("find")[0]
 }
 
-/// A role: opens the token, logs in and signs. Prints `token signs`, or the code of the call that failed.
+/// Child process: opens the token, logs in and signs. Prints `token signs`, or the code of the call that failed.
 #[test]
 #[ignore = "a role of the tests below"]
 fn role_use() {
@@ -54,7 +55,7 @@ fn role_use() {
     assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
 }
 
-/// Runs a program of the system. The test fails if it is missing.
+/// Runs an installed program. The test fails if it is missing.
 fn system(program: &str, arguments: &[&str], folder: &Path) {
     let output = Command::new(program).args(arguments).current_dir(folder).output();
     let output = output.unwrap_or_else(|e| panic!("{program} (ci/install systemd): {e}"));
@@ -129,7 +130,7 @@ fn what_is_refused() {
         assert_eq!(nobody.expect("strongroom").status.code(), Some(1), "{words:?}");
         let wrong = place.tool(&place.config, words).env("STRONGROOM_OFFICER_PASSWORD", "wrong-one").output();
         assert!(String::from_utf8_lossy(&wrong.expect("strongroom").stderr).contains("wrong"), "{words:?}");
-        // A right password in between: three wrong ones would lock the officer.
+        // Resets the failure count with a correct password: three wrong ones would lock the officer out.
         place.done(&["audit", "list"]);
     }
     assert!(!place.path("x.seal").exists());
@@ -148,14 +149,14 @@ fn what_is_refused() {
     place.opens(&place.with("passphrase_file = \"words\""), None);
 }
 
-/// A token that this user cannot write: nothing is changed, and the message gives the reason.
+/// If the token file is read-only for this user, nothing changes and the error message gives the reason.
 #[test]
 fn a_token_that_cannot_be_written() {
     let _one = ONE.lock();
     let place = Place::new("key_file = \"token.seal\"");
     // SAFETY: only reads the user's id.
     let root = unsafe { libc::geteuid() } == 0;
-    // The command is copied, because the reader may not enter the folder of the build.
+    // The binary is copied, because the unprivileged user may not have access to the build directory.
     let tool = tempfile::tempdir().expect("folder");
     std::fs::set_permissions(tool.path(), PermissionsExt::from_mode(0o755)).expect("mode");
     copy_tool(&tool.path().join("strongroom"));
@@ -188,7 +189,7 @@ fn a_token_that_cannot_be_written() {
     assert_eq!(place.seals(&place.config), [(1, "in use".into())]);
 }
 
-/// A program signs, and others open the token again and again, while an officer exchanges the seal key.
+/// One program signs, and other processes repeatedly open the token, while an officer rotates the seal key.
 #[test]
 fn rotation_disturbs_nobody() {
     let _one = ONE.lock();
@@ -210,7 +211,7 @@ fn rotation_disturbs_nobody() {
         scope.spawn(|| again(&opened, &|| drop(place.done(&["status"]))));
         for _ in 0..20 {
             place.done(&["seal", "rotate"]);
-            // Both have worked with the new key before the next one comes.
+            // Wait until both have used the new seal key before rotating again.
             for count in [&signed, &opened] {
                 let before = count.load(Ordering::Relaxed);
                 soon("it goes on", || (count.load(Ordering::Relaxed) > before + 1).then_some(()));
@@ -223,7 +224,7 @@ fn rotation_disturbs_nobody() {
     assert_eq!(place.seals(&place.config), [(21, "in use".into())]);
     place.done(&["verify"]);
     place.opens(&place.config, None);
-    // The old seal key opens only the old copy of the file, and the new key only the file since the exchange.
+    // The old seal key opens only the old copy of the file, and the new key only the file after the rotation.
     past.opens(&past.config, None);
     std::fs::copy(past.path("token.seal"), place.path("old.seal")).expect("copy");
     place.does_not_open(&place.with("key_file = \"old.seal\""), None, "or the one of its last rotation");
@@ -231,7 +232,7 @@ fn rotation_disturbs_nobody() {
     past.does_not_open(&past.with("key_file = \"new.seal\""), None, "needs the key of its own day");
 }
 
-/// Where the row of a seal begins in the file's bytes: behind its name.
+/// Returns the offset of a seal's row in the token file's bytes, which is just after its name.
 fn row_at(file: &[u8], name: &str) -> usize {
     let at = file.windows(name.len()).position(|part| part == name.as_bytes()).expect("the row");
     at + name.len()
@@ -254,7 +255,7 @@ fn a_removed_seal_is_gone_from_the_disk() {
         parts.iter().filter(|part| has(part)).count()
     };
     assert_eq!(traces(), 2);
-    // Another program has the token open, but does not read just now.
+    // Another program has the token open, but is not reading at the moment.
     let module = Module::load();
     module.initialize(&place.config).expect("C_Initialize");
     let session = module.user();

@@ -1,5 +1,5 @@
-//! Search results have one order: in a process, at a socket, over TLS, and after a restore. It does not depend on handle
-//! values, on modifications, or on which objects a process has used before.
+//! Tests that search results have the same order in-process, over a Unix socket, over TLS, and after a restore. The
+//! order does not depend on handle values, on modifications, or on which objects a process has used before.
 
 use cryptoki_sys::*;
 use pkcs11_tests::alone::Alone;
@@ -13,7 +13,7 @@ use std::ptr::null_mut;
 const LABEL: &[u8] = b"the same for all";
 const BUILT_IN: &str = "built-in";
 
-/// Creates a key or a data object whose [`name`] is this one.
+/// Creates a key or a data object for which [`object_name`] returns `name`.
 fn create(
     module: &Module,
     session: CK_SESSION_HANDLE,
@@ -40,7 +40,7 @@ fn name(module: &Module, session: CK_SESSION_HANDLE, object: CK_OBJECT_HANDLE) -
     }
 }
 
-/// The names of the results. All built-in objects in a row count as one.
+/// Returns the names of the search results. Consecutive built-in objects are collapsed into one.
 fn search(module: &Module, session: CK_SESSION_HANDLE, template: &[Attribute]) -> Vec<String> {
     let found = module.find(session, template).expect("a search");
     let mut names: Vec<_> = found.into_iter().map(|object| name(module, session, object)).collect();
@@ -48,14 +48,14 @@ fn search(module: &Module, session: CK_SESSION_HANDLE, template: &[Attribute]) -
     names
 }
 
-/// Starts anew with this configuration, and logs in.
+/// Reinitialises the module with this configuration, and logs in.
 fn reconnect(module: &Module, config: &Path) -> CK_SESSION_HANDLE {
     assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
     module.initialize(config).expect("C_Initialize");
     module.user()
 }
 
-/// Lets bob create the oldest objects of the token: a public one, and two each that he shares and gives away.
+/// Creates the token's oldest objects as bob: a public one, two that he shares, and two that he transfers.
 fn create_as_bob(alone: &Alone) {
     let module = &alone.module;
     make_user(&alone.config, "bob", b"bob-9876");
@@ -104,7 +104,7 @@ fn check_order(module: &Module, config: &Path, own: &[String], place: &str) {
         // The newest key is used first, so it has the lowest handle in a process.
         assert_eq!(search(module, session, &[bytes(CKA_ID, own[own.len() - 2].as_bytes())]).len(), 1);
         let expected = match template.first().map(|attribute| attribute.kind) {
-            // Without a template, the creator of a public object does not count.
+            // Without a template, the creator of a public object does not affect its position.
             None => [own, &of_sessions, &of_others, &public, &built_in].concat(),
             Some(CKA_LABEL) => [&public, own, &of_sessions, &of_others].concat(),
             Some(_) => [&public, own, &of_others, &built_in].concat(),
@@ -115,8 +115,8 @@ fn check_order(module: &Module, config: &Path, own: &[String], place: &str) {
     }
 }
 
-/// A few objects are read one by one, and many together. With 2 own objects among 40 of bob, the data keys are looked up
-/// one by one, too.
+/// Covers both read paths: a few objects are read one by one, and many in a batch. With 2 of the user's objects among
+/// 40 of bob's, the data keys are looked up one by one, too.
 #[test]
 fn the_order_is_the_same_everywhere() {
     for (count, hidden) in [(2, 40), (36, 0)] {
@@ -142,7 +142,7 @@ fn the_order_is_the_same_everywhere() {
     }
 }
 
-/// Restores a backup of this token in a new folder, and returns the configuration there.
+/// Restores a backup of this token in a new directory, and returns the configuration there.
 fn restored_copy(config: &Path) -> (tempfile::TempDir, std::path::PathBuf) {
     let (folder, restored) = cheap_config();
     let [key, backup] = ["recovery.key", "backup"].map(|name| folder.path().join(name).display().to_string());
@@ -157,7 +157,8 @@ fn restored_copy(config: &Path) -> (tempfile::TempDir, std::path::PathBuf) {
     (folder, restored)
 }
 
-/// Another host of a cluster, or a token from an earlier release, has the records in another order in its file.
+/// On another host of a cluster, or in a token from an earlier release, the file holds the records in a different
+/// order.
 #[test]
 fn keys_are_oldest_first_whatever_their_order_in_the_file() {
     let alone = Alone::with_token();

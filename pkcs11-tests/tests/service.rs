@@ -1,5 +1,6 @@
-//! Programs whose token is at a service (`strongroom serve`): what they have of it, and what happens to them when it ends,
-//! or when others misbehave. `ci/suites service` lists the suites that run through a service besides.
+//! Tests programs that use a token through a service (`strongroom serve`): key isolation, and what happens when the
+//! service stops or other clients misbehave. `ci/suites service` lists the other suites that also run through a
+//! service.
 
 use cryptoki_sys::*;
 use pkcs11_tests::forked::Child;
@@ -20,7 +21,8 @@ const MIB: usize = 1 << 20;
 const LABEL: &[u8] = b"known";
 const VALUE: [u8; 32] = *b"This value never leaves, I hope.";
 
-/// A token with a secret key of a known value, which a program of the token's owner brought.
+/// Creates a token with a secret key of a known value. A child process imports the key in-process, as the token's
+/// owner.
 fn owner(config: &Path) {
     let words = Role::start(config, "role_owner").ask("make it");
     assert_eq!(words, "made");
@@ -48,7 +50,7 @@ fn role_owner() {
     });
 }
 
-/// Opens a session, logs in if nobody did, and finds the key.
+/// Opens a session, logs in unless already logged in, and finds the key.
 fn found(module: &Module) -> Result<(CK_SESSION_HANDLE, CK_OBJECT_HANDLE), CK_RV> {
     let session = module.session(RW)?;
     match module.login(session, CKU_USER, PIN) {
@@ -69,19 +71,19 @@ fn mac(module: &Module, session: CK_SESSION_HANDLE, key: CK_OBJECT_HANDLE) -> Re
     check(call!(module, C_Sign, session, data.as_mut_ptr(), 100, mac.as_mut_ptr(), &mut length))
 }
 
-/// Digests so many bytes in one call, in a session of its own.
+/// Digests `length` bytes in one call, in a new session.
 fn digest(module: &Module, length: usize) -> Result<(), CK_RV> {
     let (session, mut data, mut digest, mut written) = (module.session(RW)?, vec![7; length], [0; 32], 32);
     check(call!(module, C_DigestInit, session, &mut mechanism(CKM_SHA256)))?;
     let (data, length) = (data.as_mut_ptr(), length as CK_ULONG);
     let done = check(call!(module, C_Digest, session, data, length, digest.as_mut_ptr(), &mut written));
-    // Done or refused, the operation is over, and the next one may begin.
+    // Whether it succeeded or failed, the operation has ended, so another can begin.
     check(call!(module, C_DigestInit, session, &mut mechanism(CKM_SHA256)))?;
     check(call!(module, C_CloseSession, session))?;
     done
 }
 
-/// A program with its token at the service. It answers with return values.
+/// Child process: a client of the service. It replies to each command with the PKCS#11 return code.
 #[test]
 #[ignore = "a role of the tests below"]
 fn role_client() {
@@ -106,7 +108,7 @@ fn role_client() {
             });
             code(all)
         }
-        // Sessions, searches and signatures by eight threads, for so many milliseconds.
+        // Stress test: eight threads open sessions, search and sign for the given number of milliseconds.
         "storm" => {
             let until = Instant::now() + Duration::from_millis(rest.parse().expect("a number"));
             let turn = || -> Result<(), CK_RV> {
@@ -132,7 +134,7 @@ fn role_client() {
     });
 }
 
-/// A service of the owner's token, with its configuration in a folder that is removed at the end.
+/// Creates a token with the known key in a temporary directory, and starts a service for it.
 fn served() -> (TempDir, PathBuf, Service) {
     let (folder, config) = cheap_config();
     owner(&config);
@@ -140,14 +142,14 @@ fn served() -> (TempDir, PathBuf, Service) {
     (folder, config, service)
 }
 
-/// A program that is logged in at the service.
+/// Starts a client process and logs it in to the service.
 fn client(service: &Service) -> Role {
     let mut client = Role::start(&service.client, "role_client");
     assert_eq!(client.ask("open it"), "0");
     client
 }
 
-/// How often a process has these bytes in its memory.
+/// Counts the occurrences of these bytes in a process's writable memory.
 fn times_in_memory(process: u32, wanted: &[u8]) -> usize {
     let maps = std::fs::read_to_string(format!("/proc/{process}/maps")).expect("maps");
     let mut memory = std::fs::File::open(format!("/proc/{process}/mem")).expect("mem");
@@ -181,12 +183,13 @@ fn a_program_uses_a_key_that_it_never_has() {
     client.end();
 }
 
-/// Programs wait half a minute for their service, so this test takes as long.
+/// Clients wait 30 seconds for their service, so this test takes that long.
 #[test]
 fn a_service_that_stays_away_is_missed() {
     let (_folder, config, service) = served();
     let (client_config, mut client) = (service.client.clone(), client(&service));
-    // The next C_SignInit is answered without the service, so C_Sign fails, and must end the operation.
+    // The client handles the next `C_SignInit` from its cache, so it is `C_Sign` that fails, and it must end the
+    // operation.
     assert_eq!(client.ask("mac it"), "0");
     drop(service);
     let mut late = Role::start(&client_config, "role_client");
@@ -236,7 +239,7 @@ fn a_call_that_is_too_large_is_refused_and_harms_nobody() {
     let small = ["digest 1", "random 1", "mac it"];
     let all_work = |client: &mut Role| small.iter().all(|words| client.ask(words) == "0");
     assert!(all_work(&mut client) && client.ask("digest 15") == "0" && client.ask("random 15") == "0");
-    // More than a request may have. A result may be longer.
+    // This exceeds the maximum request size. A response may be longer.
     assert_eq!((client.number("digest 40"), client.number("random 40")), (CKR_HOST_MEMORY, CKR_OK));
     assert!(all_work(&mut client) && all_work(&mut other));
     service.leave_memory(8 << 20);
@@ -251,7 +254,7 @@ fn a_call_that_is_too_large_is_refused_and_harms_nobody() {
     other.end();
 }
 
-/// Others find out after half a minute that nobody answers them, so this test takes as long.
+/// Clients time out after 30 seconds without a response, so this test takes that long.
 #[test]
 fn a_service_that_hangs_does_not_hold_its_clients() {
     let (_folder, _config, service) = served();
@@ -297,7 +300,7 @@ fn who_talks_nonsense_is_hung_up_on_and_others_are_served() {
     let mut client = client(&service);
     let greeting = [&[0x81][..], &[0; 24]].concat();
     let huge = [&greeting[..], &u32::MAX.to_le_bytes()].concat();
-    // A call that has no name, one whose lists are longer than it, and one that is cut off.
+    // A call without a name, one whose lists are longer than the message, and a truncated one.
     let calls: [&[u8]; 3] =
         [&[4, 0, 0, 0, 0, 0, 0, 0], &[8, 0, 0, 0, 0, 0, 0, 0, 255, 255, 255, 255], &[100, 0, 0, 0, 1]];
     let nonsense = calls.iter().map(|call| [&greeting[..], call].concat());
@@ -314,7 +317,7 @@ fn who_talks_nonsense_is_hung_up_on_and_others_are_served() {
             end.as_ref().map_or_else(|error| error.kind() == std::io::ErrorKind::ConnectionReset, |_| true);
         assert!(is_over, "{bytes:x?}: {end:?}");
         assert_eq!(client.ask("mac it"), "0");
-        // And one that says nothing more.
+        // Also leave a connection open that stalls after its first bytes.
         let mut stream = UnixStream::connect(socket(&config)).expect("a connection");
         stream.write_all(&bytes[..bytes.len().min(27)]).expect("write");
         waiting.push(stream);

@@ -1,4 +1,4 @@
-//! `service_account`: programs talk to no service that runs as another account.
+//! Tests the option `service_account`: a client sends nothing to a service that runs under a different OS account.
 
 use cryptoki_sys::*;
 use pkcs11_tests::native::{Call, GREETING, answer, stand_in};
@@ -10,16 +10,17 @@ use std::ptr::null_mut;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// An account that is not root, and its name. Only root can take another one than its own.
+/// Returns the UID and name of a non-root account: the current one, or 65534 when running as root, since only root can
+/// switch accounts.
 fn account() -> (u32, String) {
-    // SAFETY: only asks for a number.
+    // SAFETY: `geteuid` has no preconditions.
     let own = unsafe { libc::geteuid() };
     let number = if own == 0 { 65534 } else { own };
     let name = Command::new("id").args(["-un", &number.to_string()]).output().expect("id").stdout;
     (number, String::from_utf8(name).expect("a name").trim().to_owned())
 }
 
-/// Listens as this account, and counts the messages that come.
+/// Starts a mock service under this account, and returns a counter of the messages that it receives.
 fn listen(socket: &Path, account: u32) -> Arc<AtomicUsize> {
     let (socket, heard) = (socket.to_owned(), Arc::new(AtomicUsize::new(0)));
     let counted = Arc::clone(&heard);
@@ -39,7 +40,8 @@ fn listen(socket: &Path, account: u32) -> Arc<AtomicUsize> {
     heard
 }
 
-/// What a program gets that names this account: whether there is a token, and what C_OpenSession returns.
+/// Initialises the module with this configuration. Returns whether a token is present, and the result of
+/// `C_OpenSession`.
 fn program(module: &Module, config: &Path) -> (bool, CK_RV) {
     module.initialize(config).expect("C_Initialize");
     let mut info = CK_SLOT_INFO::default();
@@ -82,8 +84,8 @@ fn only_the_named_account_is_believed() {
         configure(&right);
         assert_eq!(program(&module, &config), (true, CKR_OK), "{right}");
     }
-    // systemd opens sockets as root. Only root can do the same here.
-    // SAFETY: only asks for a number.
+    // With socket activation, systemd opens the socket as root. This can only be tested as root.
+    // SAFETY: `geteuid` has no preconditions.
     if unsafe { libc::geteuid() } == 0 {
         std::fs::remove_file(&socket).expect("the socket's end");
         listen(&socket, 0);

@@ -1,5 +1,5 @@
-//! The command on a slot whose token is at a service: each command says the same there as on the token itself, and a
-//! client gets no more than it may have.
+//! Tests the `strongroom` command on a remote slot: each command gives the same output through a service as on the
+//! token file, and a client gets no more access than it is allowed.
 
 mod vault;
 
@@ -13,7 +13,7 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::process::{Command, Output, Stdio};
 use vault::Vault;
 
-/// Run one after the other on both tokens. Spaces separate the words; some commands have to be refused.
+/// The commands that run, in order, on both tokens. Arguments are separated by spaces. Some commands are meant to fail.
 const COMMANDS: &str = "
     key create pair
     key create twin
@@ -119,10 +119,10 @@ const COMMANDS: &str = "
     key list
 ";
 
-/// What needs the token's file, and says so.
+/// Commands that need direct access to the token file, and report that on a remote slot.
 const NEEDS_FILE: [&str; 1] = ["key replicate"];
 
-/// A token with files for imports.
+/// Creates a token, with copies of the files to import.
 fn vault(files: &Vault) -> Vault {
     let vault = Vault::new();
     for name in ["own.pem", "other.pem", "own.crt", "own.p12", "bytes", "message"] {
@@ -142,14 +142,14 @@ fn files() -> Vault {
     files
 }
 
-/// The command at the service of this token.
+/// Builds a command that reaches this token through its service.
 fn far<S: AsRef<OsStr>>(vault: &Vault, words: &[S]) -> Command {
     let mut command = vault.command(words);
     command.env("STRONGROOM_CONFIG", "client.toml");
     command
 }
 
-/// All that a command said, without what is random.
+/// Returns a command's output and exit code, with random values masked.
 fn told(ran: &Output) -> String {
     let random = [
         r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}",
@@ -179,7 +179,8 @@ fn commands(group: &str) -> Vec<String> {
     names.map(|name| format!("{group} {name}")).collect()
 }
 
-/// A word of a command for this token: `MODULE` and `ID:KEY` stand for the library and for a key's id.
+/// Expands the placeholders in an argument: `MODULE` is the library's path, and `ID:KEY` is the ID of that key in this
+/// token.
 fn word(vault: &Vault, word: &str) -> String {
     match word.strip_prefix("ID:") {
         Some(key) => vault.json(&["key", "info", key])["id"].as_str().expect("an id").to_owned(),
@@ -262,7 +263,7 @@ fn what_is_wrong_with_the_service_is_said() {
     );
     drop(service);
     assert!(said(&["key", "list"]).contains("There is no service at"));
-    // An older service answers with the newest version of p11-kit's protocol.
+    // An older service responds with the newest version of p11-kit's protocol.
     let place = socket(&vault.path("strongroom.toml"));
     std::fs::remove_file(&place).expect("the old socket");
     let older = UnixListener::bind(&place).expect("a socket");
@@ -274,7 +275,7 @@ fn what_is_wrong_with_the_service_is_said() {
     answer.join().expect("the older service");
 }
 
-/// An account that may log in as alice alone: for the others it is as if they were not there.
+/// For an OS account that may only log in as alice, other users appear not to exist.
 #[test]
 fn a_client_learns_nothing_of_others() {
     let vault = Vault::new();
@@ -318,7 +319,7 @@ fn nonsense_ends_its_connection_alone() {
         ([&open[..], &[9, 0, 0, 0, 0xa1]].concat(), 1),
     ] {
         let mut stream = UnixStream::connect(socket(&vault.path("strongroom.toml"))).expect("a connection");
-        // The service may hang up before all is sent.
+        // The service may close the connection before everything is sent.
         let _ = stream.write_all(&[&[0x82][..], &sent].concat());
         let _ = stream.shutdown(Shutdown::Write);
         let mut answer = Vec::new();
@@ -334,7 +335,7 @@ fn nonsense_ends_its_connection_alone() {
     drop(service);
 }
 
-/// Passes one connection on to a service, which seems older: it does not know the call `is_own`.
+/// Proxies one connection to a service and makes it look like an older version, which does not know the call `is_own`.
 fn as_older(listener: &UnixListener, service: &std::path::Path) {
     let (mut client, _) = listener.accept().expect("the command");
     let mut service = UnixStream::connect(service).expect("the service");

@@ -1,4 +1,4 @@
-//! What `strongroom serve` tells a monitor, over HTTP.
+//! Tests the OpenMetrics HTTP endpoint of `strongroom serve`.
 
 use cryptoki_sys::*;
 use pkcs11_tests::params::mechanism;
@@ -12,7 +12,7 @@ use std::process::Command;
 use std::ptr::null_mut;
 use std::time::Instant;
 
-/// The head and the text of an answer.
+/// Sends an HTTP request, and returns the headers and the body of the response.
 fn asked(address: &str, request: &str) -> (String, String) {
     let mut stream = TcpStream::connect(address).expect("the monitor's port");
     write!(stream, "{request} HTTP/1.1\r\nHost: {address}\r\n\r\n").expect("a request");
@@ -22,7 +22,7 @@ fn asked(address: &str, request: &str) -> (String, String) {
     (head.to_owned(), text.to_owned())
 }
 
-/// The numbers of the service, by their names and labels.
+/// Scrapes the service's metrics. The keys are the metric names with their labels.
 fn metrics(address: &str) -> BTreeMap<String, f64> {
     let (head, text) = asked(address, "GET /metrics");
     assert!(head.starts_with("HTTP/1.1 200") && head.contains("application/openmetrics-text"), "{head}");

@@ -1,5 +1,6 @@
-//! The client's transport under what daemons meet: fresh workers, a missing resolver, names with several addresses, interval
-//! timers, connection limits and long outages. Names are resolved by `c/resolver.c`.
+//! Tests the client's transport under conditions that daemons face: newly forked workers, an unavailable DNS resolver,
+//! names with several addresses, interval timers, connection limits and long outages. Names are resolved by the mock
+//! resolver `c/resolver.c`.
 
 use cryptoki_sys::*;
 use pkcs11_tests::forked::Child;
@@ -15,13 +16,13 @@ use std::path::{Path, PathBuf};
 use std::ptr::null_mut;
 use std::time::{Duration, Instant};
 
-/// The same for all hosts, as the addresses of one name need it.
+/// All hosts listen on this port, because the addresses of one DNS name share a port.
 const PORT: u16 = 19_466;
 
 /// The interval for checking a condition that takes seconds to come true.
 const SLOW_POLL: Duration = Duration::from_millis(250);
 
-/// A loopback address that no other test has.
+/// Returns a loopback address that no other test uses.
 fn unique_ip() -> String {
     let address = address();
     let (ip, port) = address.split_once(':').expect("a port");
@@ -42,7 +43,7 @@ struct Site {
 }
 
 impl Site {
-    /// `settings` go into the table `[service]`.
+    /// Creates a token and starts its hosts. `settings` are added to the configuration's `[service]` table.
     fn new(hosts: usize, settings: &str) -> Site {
         let (folder, config) = cheap_config();
         std::fs::write(&config, format!("{}[service]\n{settings}", read(&config))).expect("a configuration");
@@ -80,12 +81,12 @@ impl Site {
         with_log(&self.folder.path().join("local.toml"), &slot)
     }
 
-    /// A process that has called C_Initialize, and nothing else.
+    /// Starts a client process that has called only `C_Initialize`.
     fn program(&self, client: &Path) -> Role {
         Role::start_with(client, "role_program", &self.environment)
     }
 
-    /// Without addresses, lookups of the name fail.
+    /// Sets the addresses that a name resolves to. With no addresses, lookups of the name fail.
     fn set_name(&self, name: &str, addresses: &[&str]) {
         std::fs::write(self.folder.path().join(name), addresses.join("\n")).expect("a name");
     }
@@ -94,7 +95,7 @@ impl Site {
         read(&self.folder.path().join("lookups")).lines().count()
     }
 
-    /// The index of the only one of these hosts that has answered calls.
+    /// Returns the index of the only host among these that has served calls.
     fn in_use(&self, among: impl IntoIterator<Item = usize>) -> usize {
         let used: Vec<usize> = among.into_iter().filter(|host| self.hosts[*host].calls() > 0).collect();
         assert_eq!(used.len(), 1, "{used:?}");
@@ -112,12 +113,12 @@ fn with_log(client: &Path, text: &str) -> PathBuf {
     client.to_owned()
 }
 
-/// How often a client's log has these words.
+/// Counts the occurrences of a text in a client's log.
 fn logged(client: &Path, words: &str) -> usize {
     read(&client.with_extension("log")).matches(words).count()
 }
 
-/// A program's answer, and the seconds that it took.
+/// Sends a command to a client process. Returns its return code, and the seconds that it took.
 fn timed(program: &mut Role, words: &str) -> (CK_RV, u64) {
     let begun = Instant::now();
     (program.number(words), begun.elapsed().as_secs())
@@ -157,7 +158,7 @@ fn start_timer() {
     });
 }
 
-/// A call that always goes to the service, and needs no session.
+/// Calls `C_GetTokenInfo`, which always reaches the service and needs no session.
 fn token_info(module: &Module) -> CK_RV {
     call!(module, C_GetTokenInfo, 0, &mut CK_TOKEN_INFO::default())
 }
@@ -168,7 +169,7 @@ fn role_program() {
     let module = &Module::load();
     let initialize = || assert_eq!(call!(module, C_Initialize, null_mut()), CKR_OK);
     let ask = || token_info(module);
-    // The highest return value of so many calls.
+    // Repeats the call `count` times, and returns the highest return code.
     let repeat =
         |count: &str| (0..count.parse().expect("a number")).map(|_: u32| ask()).max().expect("a call");
     initialize();
@@ -184,7 +185,8 @@ fn role_program() {
                 assert_eq!(call!(module, C_GetSlotInfo, 0, &mut info), CKR_OK);
                 flags | info.flags & CKF_TOKEN_PRESENT
             }),
-            // A child that starts as libp11 does. Answers 0 if its call returns the given value.
+            // Forks a worker that calls `C_Initialize` again, as libp11 does. Replies 0 if its call returns the given
+            // code.
             "worker" => {
                 let work = || {
                     initialize();
@@ -224,7 +226,7 @@ fn fresh_workers_and_reloaded_masters_wait_for_a_restart() {
     }
 }
 
-/// As in a chroot, or while DNS is down.
+/// The resolver may be unavailable in a chroot, or while DNS is down.
 #[test]
 fn failover_and_workers_need_no_resolver_after_c_initialize() {
     let mut site = Site::new(2, "");
@@ -313,7 +315,7 @@ fn a_full_service_at_the_first_address_of_a_name_is_passed_over() {
     });
 }
 
-/// One after the other, these addresses would take 12 seconds.
+/// Tried sequentially, these addresses would take 12 seconds.
 #[test]
 fn silent_addresses_delay_a_command_only_briefly() {
     let (site, silent) = (Site::new(1, ""), [(); 8].map(|()| BlackHole::new()));
@@ -359,7 +361,7 @@ fn calls_share_the_connections_that_a_full_service_allows() {
     }
 }
 
-/// Calls wait half a minute, so this test takes as long. All of its cases share that wait.
+/// Calls time out after 30 seconds, so this test takes that long. All of its cases share that wait.
 #[test]
 fn calls_fail_at_once_after_half_a_minute_and_recover() {
     let (site, hole) = (Site::new(2, ""), BlackHole::new());

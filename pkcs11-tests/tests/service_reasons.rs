@@ -1,4 +1,5 @@
-//! The reason for a refusal reaches the log and the trace of the program, and the service's log names the program.
+//! Tests that the reason for a denied call reaches the client's log and trace, and that the service's log names the
+//! client.
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{P256, bytes, no, sign};

@@ -1,5 +1,5 @@
-//! Programs go on when their service ends: sessions, logins, handles and operations are there again with the next one, and
-//! nothing is done twice.
+//! Tests session recovery after a service restart: sessions, logins, handles and active operations are restored, and no
+//! request is executed twice.
 
 use cryptoki_sys::*;
 use pkcs11_tests::forked::Child;
@@ -19,7 +19,7 @@ use std::time::Duration;
 const RO: CK_FLAGS = CKF_SERIAL_SESSION;
 const VALUE: [u8; 32] = *b"This value never leaves, I hope.";
 
-/// A program with a library of its own, and its service.
+/// A simulated application with its own copy of the module, and the service that it uses.
 struct Program {
     module: Module,
     config: PathBuf,
@@ -29,7 +29,7 @@ struct Program {
     folder: tempfile::TempDir,
 }
 
-/// A secret key of a known value, for all uses.
+/// Returns the template of an AES key with a known value that can sign, verify, encrypt and decrypt.
 fn key(label: &[u8], is_stored: bool) -> Vec<Attribute> {
     let uses = [CKA_SIGN, CKA_VERIFY, CKA_ENCRYPT, CKA_DECRYPT].map(yes);
     let kept = if is_stored { yes(CKA_TOKEN) } else { no(CKA_TOKEN) };
@@ -39,7 +39,8 @@ fn key(label: &[u8], is_stored: bool) -> Vec<Attribute> {
     all
 }
 
-/// Another copy of the library, as another program has it. It is initialised for a slot at this service.
+/// Loads a separate copy of the module, to simulate another application, and initialises it with the configuration
+/// `client`.
 fn library(folder: &Path, client: &Path) -> Module {
     let copy = folder.join("library.so");
     std::fs::copy(module_path(), &copy).expect("a copy of the library");
@@ -49,7 +50,8 @@ fn library(folder: &Path, client: &Path) -> Module {
 }
 
 impl Program {
-    /// It is logged in, and has a key on the token. `reach`: returns the configuration of its slot.
+    /// Starts a service, logs in and creates a token key. `reach` returns the client configuration to use, which may
+    /// point to a proxy.
     fn new(reach: impl FnOnce(&Service, &Path) -> PathBuf) -> Program {
         let (folder, config) = cheap_config();
         let service = Service::start(&config);
@@ -79,7 +81,7 @@ impl Program {
         info.state
     }
 
-    /// What the command answers about the token itself.
+    /// Runs `strongroom` directly on the token file, and returns its JSON output.
     fn ask(&self, words: &[&str]) -> serde_json::Value {
         let text = |pin| std::str::from_utf8(pin).expect("text");
         let asked = Command::new(command())
@@ -195,12 +197,12 @@ fn what_runs_goes_on() {
         assert_eq!(signature, mac);
     }
 
-    // pkcs11-provider leaves restored signatures alone, and begins others there.
+    // pkcs11-provider abandons a restored signing operation, and starts another in the same session.
     let restored = call!(program.module, C_SetOperationState, other, state.as_mut_ptr(), size, 0, key);
     program.restart();
     assert_eq!((restored, program.mac(other)), (CKR_OK, Ok(mac)));
 
-    // More than the library keeps: the operation ends, and the session stays.
+    // More data than the client buffers for replay: the operation fails, but the session survives.
     let mut long = vec![7; 100_000];
     assert_eq!(call!(program.module, C_SignInit, session, &mut mechanism(CKM_AES_CMAC), key), CKR_OK);
     assert_eq!(call!(program.module, C_SignUpdate, session, long.as_mut_ptr(), 100_000), CKR_OK);
@@ -209,7 +211,7 @@ fn what_runs_goes_on() {
     assert_eq!((failed, program.mac(session)), (CKR_DEVICE_ERROR, Ok(mac)));
 }
 
-/// Passes calls on to a service, and loses the answer to one.
+/// A proxy that forwards calls to a service, and drops the response to one chosen call.
 struct Loss(Arc<Mutex<Option<&'static str>>>);
 
 impl Loss {
@@ -320,7 +322,7 @@ fn a_repeated_request_does_not_give_a_destroyed_keys_id_to_another() {
         std::thread::spawn(move || {
             let (mut program, mut first) = (&listener.accept().expect("a connection").0, None);
             let mut service = &UnixStream::connect(socket).expect("the service");
-            // Health probes are closed, which is a sign of life.
+            // Accept and close health check connections, which counts as a sign of life.
             std::thread::spawn(move || listener.incoming().for_each(drop));
             service.write_all(&greeting(program).expect("a greeting")).expect("a greeting");
             program.write_all(&greeting(service).expect("a greeting")).expect("a greeting");
@@ -368,7 +370,7 @@ fn a_forked_child_has_its_parents_sessions_and_login() {
         program.mac(program.session) == mac
     });
     assert_eq!(call!(program.module, C_Finalize, null_mut()), CKR_OK);
-    // A service that ends in order tidies up, and must keep the child's login.
+    // A service cleans up during a graceful shutdown, and must keep the child's login.
     let service = program.service.take().expect("a service");
     service.signal(libc::SIGTERM);
     service.wait();
@@ -377,7 +379,7 @@ fn a_forked_child_has_its_parents_sessions_and_login() {
     ends_well(child);
 }
 
-/// As OpenSSL's engine signs: it asks for the session before each signature.
+/// Signs as OpenSSL's engine does, which queries the session before each signature.
 #[test]
 fn a_signature_takes_one_trip() {
     let (_folder, config) = cheap_config();
@@ -419,7 +421,7 @@ fn a_signature_takes_one_trip() {
     }
 }
 
-/// An update ends the service in order: it answers what it has got.
+/// An update shuts the service down gracefully: it responds to the requests that it has received.
 #[test]
 fn logins_go_on_through_an_update() {
     let mut program = Program::new(directly);
@@ -443,7 +445,8 @@ fn logins_go_on_through_an_update() {
     }
 }
 
-/// Threads that open and close sessions end each other's neither at the service nor here.
+/// Threads that open and close sessions concurrently do not invalidate each other's sessions, in the service or in the
+/// client.
 #[test]
 fn the_last_session_ends_alone() {
     let program = Program::new(directly);
@@ -464,7 +467,7 @@ fn the_last_session_ends_alone() {
     });
 }
 
-/// Only the call waits that needs the service.
+/// Only calls that need the service block.
 #[test]
 fn a_service_that_hangs_holds_up_no_fork() {
     let program = Program::new(directly);
@@ -483,7 +486,7 @@ fn a_service_that_hangs_holds_up_no_fork() {
     });
 }
 
-/// A child may have a token of its own in the place of its parent's service.
+/// A forked child can reinitialise with a local token instead of its parent's service.
 #[test]
 fn a_child_leaves_its_parents_service() {
     let program = Program::new(directly);
@@ -514,7 +517,7 @@ fn an_officer_ends_logins() {
     assert_eq!(program.state(session), CKS_RW_PUBLIC_SESSION);
     assert_eq!(program.module.login(session, CKU_USER, PIN), Ok(()));
     assert!(program.mac(session).is_ok());
-    // Also for a program that comes to the next service.
+    // The logout also holds after the service restarts.
     ask(&program, &["logout", "user"]);
     program.restart();
     assert_eq!(program.mac(session), Err(CKR_USER_NOT_LOGGED_IN));

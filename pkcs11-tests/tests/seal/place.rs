@@ -1,4 +1,5 @@
-//! A folder with a token in it, and the `strongroom` command and the module over that token.
+//! The fixture of the seal tests: a temporary directory with a token, and helpers that run the `strongroom` command and
+//! the module on it.
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{bytes, number, yes};
@@ -15,7 +16,7 @@ fn write_config(path: &Path, seal: &str) {
     std::fs::write(path, text).expect("configuration");
 }
 
-/// A folder with a token, its officer, its user, and a key of that user. No process has it open.
+/// A directory with a token that has an officer, a user, and one key of that user. No process has it open.
 pub struct Place {
     pub folder: tempfile::TempDir,
     pub config: PathBuf,
@@ -42,7 +43,7 @@ impl Place {
         Place { folder, config }
     }
 
-    /// A copy of all the files, in a folder of its own.
+    /// Copies all files to a new temporary directory.
     pub fn copy(&self) -> Place {
         let folder = tempfile::tempdir().expect("temporary folder");
         for entry in std::fs::read_dir(self.folder.path()).expect("folder") {
@@ -59,7 +60,7 @@ impl Place {
         self.folder.path().join(name)
     }
 
-    /// A configuration of the same token with another seal.
+    /// Writes a configuration for the same token with another seal, and returns its path.
     pub fn with(&self, seal: &str) -> PathBuf {
         static COUNT: AtomicUsize = AtomicUsize::new(0);
         let config = self.path(&format!("config-{}.toml", COUNT.fetch_add(1, Ordering::Relaxed)));
@@ -67,7 +68,7 @@ impl Place {
         config
     }
 
-    /// `strongroom` in this folder, with the officer's password.
+    /// Builds a `strongroom` command that runs in this directory, with the officer's and the user's password.
     pub fn tool(&self, config: &Path, words: &[&str]) -> Command {
         let mut command =
             Command::new(tool_path().canonicalize().expect("the strongroom command: build it first"));
@@ -81,7 +82,7 @@ impl Place {
         said(&self.tool(&self.config, words).output().expect("strongroom"))
     }
 
-    /// Runs a command that must fail, with this reason and with advice.
+    /// Runs a command that must fail. Its error message must contain `reason` and a "What to do" line.
     pub fn refused(&self, words: &[&str], reason: &str) {
         let output = self.tool(&self.config, words).output().expect("strongroom");
         let text = String::from_utf8_lossy(&output.stderr);
@@ -89,7 +90,7 @@ impl Place {
         assert!(text.contains("What to do: "), "{words:?}: {text}");
     }
 
-    /// Number and state of each seal.
+    /// Returns the number and state of each seal.
     pub fn seals(&self, config: &Path) -> Vec<(u64, String)> {
         let text = said(&self.tool(config, &["seal", "status", "--json"]).output().expect("strongroom"));
         let answer: serde_json::Value = serde_json::from_str(&text).expect("JSON");
@@ -98,7 +99,7 @@ impl Place {
         seals.iter().map(|seal| (seal["number"].as_u64().expect("a number"), text(&seal["state"]))).collect()
     }
 
-    /// What the module reports about the token in another process, and what it logs.
+    /// Opens the token through the module in a child process. Returns the reported result and the module's log.
     pub fn through_the_module(&self, config: &Path, credentials: Option<&Path>) -> (String, String) {
         let mut command = Command::new(std::env::current_exe().expect("this program"));
         command.args(["--exact", "role_use", "--ignored", "--nocapture", "--test-threads=1"]);

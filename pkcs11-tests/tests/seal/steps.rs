@@ -1,4 +1,4 @@
-//! A kill, or a full disk, at every step of the exchange of a seal.
+//! Fault injection for seal rotation: a kill, a torn write or a full disk at each file system operation.
 
 use super::ONE;
 use super::place::{Place, said};
@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::Output;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// Runs `strongroom` under `c/steps.c` from its start.
+/// Runs `strongroom` with the fault injection library `c/steps.c` preloaded.
 fn under_steps(place: &Place, steps: &Path, words: &[&str], mode: &str, step: usize) -> Output {
     let mut command = place.tool(&place.config, words);
     command.env("LD_PRELOAD", steps).env("STEPS_FOLDER", place.folder.path());
@@ -24,8 +24,8 @@ fn steps_of(place: &Place) -> Vec<String> {
     text.lines().map(str::to_owned).collect()
 }
 
-/// The command is killed at this step, or has no room from there on. Then the configured file still opens the token,
-/// and the next exchange leaves one seal.
+/// Kills the command at this step, or makes the disk full from this step on. Then checks that the configured seal still
+/// opens the token, and that the next rotation leaves exactly one seal.
 fn struck(base: &Place, steps: &Path, words: &[&str], mode: &str, step: usize, name: &str) {
     let place = base.copy();
     let output = under_steps(&place, steps, words, mode, step);
@@ -47,8 +47,8 @@ fn struck(base: &Place, steps: &Path, words: &[&str], mode: &str, step: usize, n
     assert!(after.len() == 1 && after[0].1 == "in use", "{what}: {after:?}");
 }
 
-/// Strikes at the steps of one command that `steps::chosen` selects, in three threads. `crash.rs` covers the officer's
-/// login before them.
+/// Injects faults at the steps of one command that `steps::chosen` selects, in three threads, and returns their number.
+/// `crash.rs` covers the officer's login, which precedes these steps.
 fn strike(seal: &str, words: &[&str], modes: &[&str]) -> usize {
     let base = Place::new(seal);
     std::fs::write(base.path("new-words"), "battery staple\n").expect("passphrase");
@@ -63,7 +63,7 @@ fn strike(seal: &str, words: &[&str], modes: &[&str]) -> usize {
     }
     let begin = names.iter().position(|name| name.contains("draft")).expect("a draft") + 1;
     let wanted = |mode: &str, name: &str| match mode {
-        // Each opening with a passphrase takes long, and the writes are the same as with a key file.
+        // Opening with a passphrase is slow, and the writes are the same as with a key file.
         "kill" if seal.starts_with("passphrase") => !name.starts_with("write"),
         "torn" => name.starts_with("write"),
         "full" => ["write", "make", "rename"].iter().any(|word| name.starts_with(word)),
