@@ -1,5 +1,5 @@
 //! `ci/bench cluster`: three hosts beside three members of etcd, all on this machine, and beside a bare client
-//! of that etcd, which is the very code of `src/sync/engine.rs` and takes turns with us. Prints ratios; exits 1
+//! of that etcd, which is the very code of `src/replication/engine.rs` and takes turns with us. Prints ratios; exits 1
 //! when a promise is broken.
 //!
 //! Usage: `cluster MODULE.so [RECORDS]`; the `strongroom` command lies beside the module.
@@ -12,44 +12,6 @@ mod hosts;
 mod promises;
 #[path = "cluster/work.rs"]
 mod work;
-
-// The client of src/sync, as it is. What it uses of the library is in modules of the same names here.
-extern crate self as strongroom;
-#[allow(dead_code, unused_imports)]
-#[path = "../../src/sync/connection.rs"]
-mod connection;
-#[allow(dead_code, unused_imports)]
-#[path = "../../src/client/descriptors.rs"]
-mod descriptors;
-#[allow(dead_code, unused_imports)]
-#[path = "../../src/sync/engine.rs"]
-mod engine;
-#[allow(dead_code)]
-#[path = "../../src/sync/etcd.rs"]
-mod etcd;
-#[allow(dead_code, unused_imports)]
-#[path = "../../src/sync/etcd_errors.rs"]
-mod etcd_errors;
-#[allow(dead_code, unused_imports)]
-#[path = "../../src/client/lock.rs"]
-mod lock;
-#[allow(dead_code)]
-#[path = "../../src/sync/name_lookup.rs"]
-mod name_lookup;
-
-/// What `engine` is told of the slot's configuration.
-mod config {
-    use std::path::PathBuf;
-
-    pub struct ClusterConfig {
-        pub endpoints: Vec<String>,
-        pub ca: PathBuf,
-        pub certificate: PathBuf,
-        pub key: PathBuf,
-        pub user: Option<(String, PathBuf)>,
-        pub prefix: String,
-    }
-}
 
 use hosts::Hosts;
 use promises::{Promises, load};

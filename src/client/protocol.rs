@@ -1,11 +1,11 @@
 //! The framing of the protocol between the library and a service, and its requests. docs/protocol.md describes it. Numbers are
 //! little-endian, and C structures are those of 64-bit Linux.
 
-use crate::RoomFor;
-use crate::error::{Error, Result};
-use crate::incoming::{Incoming, KEPT};
+use crate::transport::incoming::{Incoming, KEPT};
 use cryptoki_sys::CK_RV;
 use std::io::{self, Read};
+use strongroom_base::RoomFor;
+use strongroom_base::error::{Error, Result};
 
 /// The version of this protocol. Those of p11-kit's protocol are far below.
 pub const VERSION: u8 = 0x81;
@@ -317,8 +317,8 @@ impl Incoming {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::dice::Dice;
     use std::io::ErrorKind;
+    use strongroom_base::dice::Dice;
 
     const MOST: usize = 1 << 16;
 

@@ -1,9 +1,9 @@
 //! ChaCha20 as a stream cipher, by RustCrypto in every build: AWS-LC has only one of the three lengths of nonces. All
 //! three count blocks of 64 bytes, and may begin at any block.
 
-use crate::error::{Error, Result};
 use chacha20::cipher::{KeyIvInit, StreamCipher, StreamCipherSeek};
 use chacha20::{ChaCha20, ChaCha20Legacy, XChaCha20};
+use strongroom_base::error::{Error, Result};
 
 const BLOCK: u64 = 64;
 

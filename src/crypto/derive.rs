@@ -3,8 +3,8 @@
 
 use super::hash::{Context, Hmac};
 use super::{Hash, Secret};
-use crate::error::{Error, Result};
 use shake::{ExtendableOutput, Shake128, Shake256, Update};
+use strongroom_base::error::{Error, Result};
 
 /// HKDF-SHA-256, extract and expand. `length` is at most 8160 bytes: more would give zeros, but the lengths that
 /// callers ask for are constants far below.
@@ -201,7 +201,8 @@ mod tests {
         let bytes = |text: &str| -> Vec<u8> {
             (0..text.len()).step_by(2).map(|at| u8::from_str_radix(&text[at..at + 2], 16).unwrap()).collect()
         };
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/pkcs11-tests/vectors/nist/KDF/ansx963_2001.txt");
+        let path =
+            concat!(env!("CARGO_MANIFEST_DIR"), "/../../pkcs11-tests/vectors/nist/KDF/ansx963_2001.txt");
         let (mut hash, mut z, mut info, mut walked) = (Hash::Sha256, vec![], vec![], 0);
         for line in std::fs::read_to_string(path).unwrap().lines() {
             if let Some(name) = line.strip_prefix("[SHA-").and_then(|rest| rest.strip_suffix(']')) {

@@ -7,7 +7,7 @@ pub mod groups;
 mod tests;
 
 use super::{Secret, power};
-use crate::error::{Error, Result};
+use strongroom_base::error::{Error, Result};
 
 /// Bits of a private key: more than twice the strength of the largest group (SP 800-56A §5.6.1.1.1).
 pub const PRIVATE_BITS: usize = 512;

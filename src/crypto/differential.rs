@@ -5,7 +5,7 @@ mod storm;
 
 use super::portable::random::fill;
 use super::*;
-use crate::error::Error;
+use strongroom_base::error::Error;
 
 #[allow(clippy::unwrap_used)]
 fn bytes(length: usize) -> Vec<u8> {

@@ -3,7 +3,7 @@
 //! brainpoolP512r1, so a build without AWS-LC is without them.
 
 use super::{Secret, portable};
-use crate::error::Result;
+use strongroom_base::error::Result;
 
 #[cfg(feature = "aws-lc")]
 use super::aws_lc::ec as chosen;

@@ -2,11 +2,11 @@
 //! AWS-LC has neither.
 
 use super::EdScheme;
-use crate::error::{Error, Result};
 use ed448_goldilocks::elliptic_curve::Group;
 use ed448_goldilocks::shake::Shake256;
 use ed448_goldilocks::shake::digest::Update;
 use ed448_goldilocks::{PreHasherXof, Signature, SigningKey, VerifyingKey};
+use strongroom_base::error::{Error, Result};
 
 /// Bytes of a seed and of a public key.
 pub const LENGTH: usize = 57;

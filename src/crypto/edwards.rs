@@ -2,7 +2,7 @@
 
 use super::ec::says;
 use super::{EdScheme, Secret, ed448, ed25519};
-use crate::error::{Error, Result};
+use strongroom_base::error::{Error, Result};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Edwards {

@@ -11,10 +11,10 @@
 
 pub mod heap;
 
-use crate::lock::locked;
 use std::alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error};
 use std::ptr::{NonNull, null_mut};
 use std::sync::{Mutex, MutexGuard};
+use strongroom_base::lock::locked;
 use zeroize::Zeroize;
 
 const SMALLEST: usize = 32;

@@ -1,8 +1,8 @@
 //! HPKE base mode (RFC 9180): DHKEM(X25519, HKDF-SHA256), HKDF-SHA256, AES-256-GCM.
 
 use super::Secret;
-use crate::error::{Error, Result};
 use hpke::{Deserializable, Kem, OpModeR, OpModeS, Serializable};
+use strongroom_base::error::{Error, Result};
 
 type Scheme = hpke::kem::X25519HkdfSha256;
 type Kdf = hpke::kdf::HkdfSha256;

@@ -2,10 +2,10 @@
 //! crate `lms-signature` verifies single trees, and has no higher ones; how trees sign each other (§6) is here. Signing
 //! is not here: a signer must never return to an earlier state, but copies, backups and clusters of a token would.
 
-use crate::error::{Error, Result};
 use lms_signature::lms::{LmsMode, LmsSha256M32H5, LmsSha256M32H10, Signature, VerifyingKey};
 use lms_signature::ots::{LmsOtsSha256N32W1, LmsOtsSha256N32W2, LmsOtsSha256N32W4, LmsOtsSha256N32W8};
 use signature::Verifier;
+use strongroom_base::error::{Error, Result};
 
 /// Bytes of an LMS public key. An HSS key has the number of levels before it.
 const TREE: usize = 56;

@@ -3,8 +3,8 @@
 
 use super::Secret;
 use super::prehash::PreHash;
-use crate::error::{Error, Result};
 use shake::{ExtendableOutput, Shake256, Update};
+use strongroom_base::error::{Error, Result};
 
 #[cfg(feature = "aws-lc")]
 use super::aws_lc::ml_dsa as lattice;

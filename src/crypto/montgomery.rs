@@ -3,7 +3,7 @@
 
 use super::ec::says;
 use super::{Secret, x25519};
-use crate::error::{Error, Result};
+use strongroom_base::error::{Error, Result};
 use subtle::ConstantTimeEq;
 use zeroize::Zeroizing;
 

@@ -60,8 +60,12 @@ impl RsaParts {
 
 /// Checks CCM's limits (SP 800-38C): nonces of 7 to 13 bytes, tags of 4 to 16, data whose length fits in the rest of a
 /// block.
-pub(super) fn check_ccm(nonce: &[u8], tag_length: usize, length: usize) -> crate::error::Result<()> {
-    use crate::error::Error;
+pub(super) fn check_ccm(
+    nonce: &[u8],
+    tag_length: usize,
+    length: usize,
+) -> strongroom_base::error::Result<()> {
+    use strongroom_base::error::Error;
     if !(7..=13).contains(&nonce.len()) || !matches!(tag_length, 4 | 6 | 8 | 10 | 12 | 14 | 16) {
         return Err(Error::MechanismParamInvalid);
     }
@@ -71,8 +75,8 @@ pub(super) fn check_ccm(nonce: &[u8], tag_length: usize, length: usize) -> crate
 }
 
 /// Checks XTS's limits (SP 800-38E): two keys that differ, and a data unit of one to 2^20 blocks.
-pub(super) fn check_xts(key: &[u8], length: usize) -> crate::error::Result<()> {
-    use crate::error::Error;
+pub(super) fn check_xts(key: &[u8], length: usize) -> strongroom_base::error::Result<()> {
+    use strongroom_base::error::Error;
     if !is_xts_key(key) {
         return Err(Error::KeySizeRange);
     }

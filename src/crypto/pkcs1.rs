@@ -3,7 +3,7 @@
 
 use super::Secret;
 use super::hash::{Hash, Hmac, mgf1_xor};
-use crate::error::{Error, Result};
+use strongroom_base::error::{Error, Result};
 use subtle::{Choice, ConditionallySelectable, ConstantTimeEq, ConstantTimeGreater};
 
 /// Takes a decrypted block apart in constant time. Bad padding gives no error, but a random-looking message derived

@@ -3,13 +3,13 @@
 
 use super::der;
 use super::{Curve, Edwards, Montgomery, RsaParts, RsaPublic, Secret, dh, edwards, ml_dsa, ml_kem, slh_dsa};
-use crate::error::{Error, Result};
 use ::der::asn1::{AnyRef, BitStringRef, ObjectIdentifier, OctetStringRef, UintRef};
 use ::der::{Decode, Encode, Reader, SliceReader, Tag, TagNumber, Tagged};
 use ::pkcs8::PrivateKeyInfoRef;
 use pkcs1::{RsaPrivateKeyRef, RsaPublicKeyRef};
 use sec1::EcPrivateKey;
 use spki::{AlgorithmIdentifierRef, SubjectPublicKeyInfoRef};
+use strongroom_base::error::{Error, Result};
 
 /// A private key inside a PrivateKeyInfo.
 #[derive(Debug)]
@@ -414,12 +414,12 @@ mod tests {
 
     #[test]
     fn keys_come_back_and_damage_does_not() {
-        let scalar = crate::crypto::ec::PrivateKey::generate(Curve::P384).unwrap();
-        let point = crate::crypto::ec::PrivateKey::new(Curve::P384, &scalar).unwrap().public_point().unwrap();
+        let scalar = crate::ec::PrivateKey::generate(Curve::P384).unwrap();
+        let point = crate::ec::PrivateKey::new(Curve::P384, &scalar).unwrap().public_point().unwrap();
         let encoded = encode(&PrivateKey::Ec(Curve::P384, scalar.clone(), Some(point.clone()))).unwrap();
         let PrivateKey::Ec(Curve::P384, back, Some(back_point)) = decode(&encoded).unwrap() else { panic!() };
         assert_eq!((back, back_point), (scalar, point));
-        let parts = crate::crypto::rsa::PrivateKey::generate(2048, &[1, 0, 1]).unwrap();
+        let parts = crate::rsa::PrivateKey::generate(2048, &[1, 0, 1]).unwrap();
         let encoded = encode(&PrivateKey::Rsa(parts.clone())).unwrap();
         let PrivateKey::Rsa(back) = decode(&encoded).unwrap() else { panic!() };
         assert_eq!((back.public, back.coefficient), (parts.public, parts.coefficient));
@@ -440,7 +440,7 @@ mod tests {
     #[test]
     fn versions_are_taken_as_files_have_them() {
         let seed = [7; 32];
-        let public = crate::crypto::ed25519::PrivateKey::new(&seed).unwrap().public();
+        let public = crate::ed25519::PrivateKey::new(&seed).unwrap().public();
         let (bits, attributes) = ([&[0], &public[..]].concat(), der::element(0xa0, &[&[0x30, 0]]));
         let own_element = der::element(0xa1, &[&der::element(3, &[&bits])]);
         for version in [0, 1] {
@@ -457,7 +457,7 @@ mod tests {
     fn a_public_key_beside_a_private_one_must_be_its_own() {
         // RFC 8410 §10.3, the key with its public half; then the half of another.
         let seed = [7; 32];
-        let public = crate::crypto::ed25519::PrivateKey::new(&seed).unwrap().public();
+        let public = crate::ed25519::PrivateKey::new(&seed).unwrap().public();
         let version_2 = |public: &[u8; 32]| ed25519(1, &seed, &der::element(0x81, &[&[0], public]));
         assert!(
             matches!(decode(&version_2(&public)), Ok(PrivateKey::Edwards(Edwards::Ed25519, back)) if back[..] == seed)
@@ -468,14 +468,14 @@ mod tests {
     #[test]
     fn older_forms_are_the_same_keys() {
         let curve = Curve::Secp256k1;
-        let scalar = crate::crypto::ec::PrivateKey::generate(curve).unwrap();
+        let scalar = crate::ec::PrivateKey::generate(curve).unwrap();
         let number = der::element(OCTET_STRING, &[&scalar]);
         let named = der::element(0xa0, &[curve.oid_der()]);
         let sec1 = der::element(SEQUENCE, &[&der::integer(&[1]), &number, &named]);
         let PrivateKey::Ec(said, back, None) = decode_sec1(&sec1).unwrap() else { panic!() };
         assert_eq!((said, back), (curve, scalar.clone()));
         assert!(decode_sec1(&der::element(SEQUENCE, &[&der::integer(&[1]), &number])).is_err(), "no curve");
-        let point = crate::crypto::ec::PrivateKey::new(curve, &scalar).unwrap().public_point().unwrap();
+        let point = crate::ec::PrivateKey::new(curve, &scalar).unwrap().public_point().unwrap();
         let info = ec_public_info(curve, &point);
         assert_eq!(decode_public(&info), Some(PublicKey::Ec(curve, point.clone())));
         assert_eq!(public_bits(&info), Some(&point[..]));

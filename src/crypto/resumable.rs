@@ -1,7 +1,7 @@
 //! Running digests and MACs that can be saved as bytes and continued later: C_GetOperationState.
 
 use super::hash::{Context, Hmac};
-use crate::error::Result;
+use strongroom_base::error::Result;
 use zeroize::Zeroizing;
 
 pub trait Resumable {
@@ -34,7 +34,7 @@ impl Resumable for Hmac {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::crypto::Hash;
+    use crate::Hash;
 
     fn finished(mut state: Hmac, rest: &[u8]) -> Vec<u8> {
         state.update(rest);

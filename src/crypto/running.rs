@@ -1,10 +1,10 @@
 //! Running digests and HMACs with RustCrypto's traits. AWS-LC computes SHA-1 and SHA-2 in a build that has it.
 
-use crate::crypto::Hash;
-use crate::error::{Error, Result};
+use crate::Hash;
 use hmac::digest::Digest;
 use hmac::digest::common::hazmat::SerializableState;
 use hmac::digest::consts::{U20, U32, U48, U64};
+use strongroom_base::error::{Error, Result};
 use zeroize::{Zeroize, Zeroizing};
 
 #[cfg(feature = "aws-lc")]

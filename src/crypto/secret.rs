@@ -18,7 +18,7 @@ impl Secret {
     }
 
     /// `length` random bytes.
-    pub fn random(length: usize) -> crate::error::Result<Self> {
+    pub fn random(length: usize) -> strongroom_base::error::Result<Self> {
         let mut secret = Self::zeroed(length);
         super::random::fill(&mut secret)?;
         Ok(secret)

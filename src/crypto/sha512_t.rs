@@ -2,8 +2,8 @@
 //! have only the two lengths with names, SHA-512/224 and SHA-512/256.
 
 use super::running;
-use crate::error::{Error, Result};
 use sha2::block_api::compress512;
+use strongroom_base::error::{Error, Result};
 use zeroize::Zeroize;
 
 pub use super::running::Running;
@@ -117,7 +117,7 @@ pub fn hmac(bits: usize, key: &[u8]) -> Result<Hmac> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::crypto::{Hash, hash};
+    use crate::{Hash, hash};
 
     fn digest(bits: usize, data: &[u8]) -> Vec<u8> {
         let mut context = Context::new(bits).unwrap();

@@ -1,9 +1,9 @@
 //! Shamir's secret sharing over GF(2^8), byte by byte, in constant time.
 
 use super::Secret;
-use crate::error::{Error, Result};
 use getrandom::SysRng;
 use getrandom::rand_core::UnwrapErr;
+use strongroom_base::error::{Error, Result};
 use vsss_rs::Gf256;
 use zeroize::Zeroize;
 

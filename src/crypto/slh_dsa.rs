@@ -4,8 +4,8 @@
 use super::prehash::PreHash;
 use super::stack::with_room;
 use super::{Secret, random};
-use crate::error::{Error, Result};
 use slh_dsa::{ParameterSet, Signature, SigningKey, VerifyingKey};
+use strongroom_base::error::{Error, Result};
 use zeroize::Zeroizing;
 
 /// A parameter set.

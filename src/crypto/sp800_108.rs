@@ -4,7 +4,7 @@
 use super::hash::Hmac;
 use super::xcbc::Xcbc;
 use super::{Secret, aes::Cmac};
-use crate::error::{Error, Result};
+use strongroom_base::error::{Error, Result};
 
 /// A pseudo-random function with its key.
 #[allow(clippy::large_enum_variant)] // One for each derivation, so the size costs little.
@@ -158,7 +158,7 @@ pub fn derive(prf: &Prf, mode: &Mode, fields: &[Field], lengths: &[usize]) -> Re
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::crypto::Hash;
+    use crate::Hash;
 
     const COUNTER: Number = Number { little: false, bytes: 2 };
 

@@ -15,8 +15,8 @@ pub fn with_room<T>(work: impl FnOnce() -> T) -> T {
 
 #[cfg(test)]
 mod tests {
-    use crate::crypto::ml_dsa::Set;
-    use crate::crypto::slh_dsa;
+    use crate::ml_dsa::Set;
+    use crate::slh_dsa;
 
     fn on_little_stack(work: fn()) {
         std::thread::Builder::new().stack_size(128 * 1024).spawn(work).unwrap().join().unwrap();
@@ -24,7 +24,7 @@ mod tests {
 
     macro_rules! signs {
         ($($module:ident)::+) => {{
-            use crate::crypto::$($module)::+::{PrivateKey, PublicKey};
+            use crate::$($module)::+::{PrivateKey, PublicKey};
             let key = PrivateKey::from_seed(Set::MlDsa87, &[7; 32]).unwrap();
             let key = PrivateKey::from_expanded(Set::MlDsa87, &key.expanded().unwrap()).unwrap();
             for deterministic in [false, true] {

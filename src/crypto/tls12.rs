@@ -23,7 +23,7 @@ pub fn prf(keyed: &Hmac, seed: &[u8], length: usize) -> Secret {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::crypto::Hash;
+    use crate::Hash;
 
     /// The vector that implementers of TLS 1.2 share (mailing list of the working group, 2009).
     #[test]

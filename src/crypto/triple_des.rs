@@ -2,11 +2,11 @@
 //! every build.
 
 use super::{Direction, Mode, Secret};
-use crate::error::{Error, Result};
 use cmac::Mac;
 use cmac::digest::common::InnerInit;
 use des::TdesEde3;
 use des::cipher::{BlockCipherDecrypt, BlockCipherEncrypt, KeyInit};
+use strongroom_base::error::{Error, Result};
 
 pub const BLOCK: usize = 8;
 pub const KEY: usize = 24;

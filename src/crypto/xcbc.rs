@@ -2,7 +2,7 @@
 
 use super::aes::BlockCipher;
 use super::{Direction, Mode, Secret};
-use crate::error::Result;
+use strongroom_base::error::Result;
 
 pub const BLOCK: usize = 16;
 

@@ -3,7 +3,7 @@
 #![allow(unsafe_code, non_snake_case)]
 
 use cryptoki_sys::*;
-pub use library::ffi::*;
+pub use strongroom_pkcs11::*;
 
 /// A program's first call is one of these. Each makes sure that the library can synchronise its tokens, and then calls the
 /// library's function of the same name.
@@ -13,9 +13,9 @@ macro_rules! first_calls {
         /// As for the library's function.
         #[unsafe(no_mangle)]
         pub unsafe extern "C" fn $name($($argument: $type),*) -> CK_RV {
-            strongroom_sync::register();
+            strongroom_replication::register();
             // SAFETY: the caller's own arguments.
-            unsafe { library::ffi::$name($($argument),*) }
+            unsafe { strongroom_pkcs11::$name($($argument),*) }
         }
     )*};
 }

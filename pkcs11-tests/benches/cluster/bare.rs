@@ -1,8 +1,8 @@
 //! etcd itself, by the client that the sync uses: what ours is compared with.
 
-use crate::config::ClusterConfig;
-use crate::engine::{Engine, Put};
 use std::time::{Duration, Instant};
+use strongroom_model::config::ClusterConfig;
+use strongroom_replication::engine::{Engine, Put};
 use tokio::runtime::Runtime;
 
 pub struct Bare {

@@ -2,7 +2,6 @@
 //! it is told to. Agents are processes that can be frozen, so that etcd is alone for a while.
 
 use crate::bare::Bare;
-use crate::config::ClusterConfig;
 use crate::promises::{Costs, costs_of};
 use cryptoki_sys::*;
 use pkcs11_tests::etcd::{Etcd, USER};
@@ -12,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::ptr::null_mut;
 use std::time::{Duration, Instant};
+use strongroom_model::config::ClusterConfig;
 
 pub const A: usize = 0;
 pub const B: usize = 1;
@@ -66,7 +66,7 @@ impl Hosts {
             certificate: file("host.pem"),
             key: file("host.key"),
             user: Some((USER.into(), file("engine.pw"))),
-            prefix: "strongroom/".into(),
+            ..ClusterConfig::for_test()
         });
         // SAFETY: no other thread of this process reads the environment yet.
         unsafe { std::env::set_var("STRONGROOM_MODULE", library) };

@@ -5,10 +5,10 @@ pub mod key_wrap;
 pub mod xts;
 
 use super::{check, not_null, owned};
-use crate::crypto::{Direction, Mode, Secret};
-use crate::error::{Error, Result};
+use crate::{Direction, Mode, Secret};
 use aws_lc_sys as aws;
 use std::ptr::{null, null_mut};
+use strongroom_base::error::{Error, Result};
 
 owned!(
     /// An EVP_CIPHER_CTX.
@@ -125,7 +125,7 @@ impl BlockCipher {
             check(code, Error::FunctionFailed)?;
             check(aws::EVP_CIPHER_CTX_set_padding(context.get(), 0), Error::FunctionFailed)?;
         }
-        Ok(Self { context, left: crate::crypto::parts::counter_room(mode, iv) })
+        Ok(Self { context, left: crate::parts::counter_room(mode, iv) })
     }
 
     /// `input` and `out` have the same length; whole blocks in ECB and CBC. A CTR whose counter

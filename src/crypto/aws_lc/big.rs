@@ -1,9 +1,9 @@
 //! Big integers of AWS-LC as owned handles.
 
 use super::{check, not_null, owned};
-use crate::crypto::Secret;
-use crate::error::{Error, Result};
+use crate::Secret;
 use aws_lc_sys as aws;
+use strongroom_base::error::{Error, Result};
 
 owned!(
     /// A BIGNUM, wiped when freed.

@@ -3,12 +3,12 @@
 
 use super::big::Big;
 use super::{check, not_null, owned};
-use crate::crypto::Curve;
-use crate::error::{Error, Result};
+use crate::Curve;
 use aws_lc_sys as aws;
 use once_cell::race::OnceBox;
 use std::ffi::CStr;
 use std::ptr::null_mut;
+use strongroom_base::error::{Error, Result};
 
 owned!(
     /// An EC_GROUP of our own; immutable after it is made.

@@ -2,8 +2,8 @@
 
 use super::aes::AeadContext;
 use super::{check, not_null};
-use crate::error::{Error, Result};
 use aws_lc_sys as aws;
+use strongroom_base::error::{Error, Result};
 
 /// Bytes of a tag.
 pub const TAG: usize = 16;

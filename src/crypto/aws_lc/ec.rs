@@ -3,10 +3,10 @@
 
 use super::big::{Big, write_padded};
 use super::{brainpool, check, not_null, owned};
-use crate::crypto::{Curve, Secret};
-use crate::error::{Error, Result};
+use crate::{Curve, Secret};
 use aws_lc_sys as aws;
 use std::ptr::{null, null_mut};
+use strongroom_base::error::{Error, Result};
 
 owned!(
     /// An EC_KEY; immutable after it is made, so any thread may use it.

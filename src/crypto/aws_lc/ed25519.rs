@@ -1,10 +1,10 @@
 //! Ed25519, Ed25519ctx and Ed25519ph (RFC 8032).
 
-pub use crate::crypto::portable::ed25519::{Signed, verify_all};
+pub use crate::portable::ed25519::{Signed, verify_all};
 
 use super::check;
-use crate::crypto::{EdScheme, Secret};
-use crate::error::{Error, Result};
+use crate::{EdScheme, Secret};
+use strongroom_base::error::{Error, Result};
 
 /// Seed and public key side by side, as AWS-LC wants them.
 pub struct PrivateKey(Secret);
@@ -59,7 +59,7 @@ impl PublicKey {
     /// 32 bytes, a point of the curve, else `AttributeValueInvalid`.
     pub fn new(public: &[u8]) -> Result<Self> {
         // AWS-LC checks the point only when it verifies; the portable parser checks it now.
-        crate::crypto::portable::ed25519::PublicKey::new(public)?;
+        crate::portable::ed25519::PublicKey::new(public)?;
         public.try_into().map(Self).map_err(|_| Error::AttributeValueInvalid)
     }
     /// Pure; `SignatureInvalid`, or `SignatureLenRange` when not 64 bytes.

@@ -3,11 +3,11 @@
 
 use super::kdf::kind;
 use super::owned;
-use crate::crypto::{Hash, running};
-use crate::error::{Error, Result};
+use crate::{Hash, running};
 use aws_lc_sys as aws;
 use std::alloc::{Layout, handle_alloc_error};
 use std::ptr::{NonNull, null_mut};
+use strongroom_base::error::{Error, Result};
 use zeroize::Zeroizing;
 
 owned!(

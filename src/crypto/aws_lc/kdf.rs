@@ -1,9 +1,9 @@
 //! PBKDF2 and HKDF by AWS-LC, whose SHA-2 is faster.
 
 use super::check;
-use crate::crypto::{Hash, Secret};
-use crate::error::{Error, Result};
+use crate::{Hash, Secret};
 use aws_lc_sys as aws;
+use strongroom_base::error::{Error, Result};
 
 /// AWS-LC's name of a hash; `None` for BLAKE2b.
 pub(super) fn kind(hash: Hash) -> Option<*const aws::EVP_MD> {

@@ -1,6 +1,6 @@
 //! AWS-LC allocates from the library's own heap, so that its keys, contexts and numbers are in no core dump.
 
-use crate::crypto::guarded::heap::Heap;
+use crate::guarded::heap::Heap;
 use std::alloc::{GlobalAlloc, Layout};
 use std::os::raw::{c_char, c_int, c_void};
 use std::ptr::null_mut;

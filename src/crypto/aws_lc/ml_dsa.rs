@@ -2,14 +2,13 @@
 //! deterministic ones, with the same key.
 
 use super::{check, not_null, owned};
-use crate::crypto::Secret;
-use crate::crypto::ml_dsa::{Representative, Set};
-use crate::crypto::portable;
-use crate::crypto::stack::with_room;
-use crate::error::{Error, Result};
+use crate::ml_dsa::{Representative, Set};
+use crate::stack::with_room;
+use crate::{Secret, portable};
 use aws_lc_sys as aws;
 use once_cell::sync::OnceCell;
 use std::ptr::null_mut;
+use strongroom_base::error::{Error, Result};
 
 owned!(
     /// An EVP_PKEY; immutable after it is made, so any thread may use it.
@@ -68,7 +67,7 @@ pub struct PrivateKey {
 impl PrivateKey {
     /// 32 bytes, else `AttributeValueInvalid`.
     pub fn from_seed(set: Set, seed: &[u8]) -> Result<Self> {
-        if seed.len() != crate::crypto::ml_dsa::SEED {
+        if seed.len() != crate::ml_dsa::SEED {
             return Err(Error::AttributeValueInvalid);
         }
         Ok(Self { set, key: with_room(|| Handle::private(set, seed))?, deterministic: OnceCell::new() })

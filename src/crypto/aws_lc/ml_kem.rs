@@ -3,10 +3,10 @@
 
 use super::ml_dsa::{Call, Handle};
 use super::{check, not_null};
-use crate::crypto::Secret;
-use crate::crypto::ml_kem::{SECRET, Set};
-use crate::error::{Error, Result};
+use crate::Secret;
+use crate::ml_kem::{SECRET, Set};
 use aws_lc_sys as aws;
+use strongroom_base::error::{Error, Result};
 
 fn number(set: Set) -> i32 {
     match set {
@@ -20,7 +20,7 @@ fn number(set: Set) -> i32 {
 #[cfg(feature = "fips")]
 fn expand(set: Set, seed: &[u8]) -> Result<Secret> {
     use std::ptr::null_mut;
-    if seed.len() != crate::crypto::ml_kem::SEED {
+    if seed.len() != crate::ml_kem::SEED {
         return Err(Error::AttributeValueInvalid);
     }
     let (mut key, mut given) = (null_mut(), seed.len());
@@ -52,7 +52,7 @@ impl PrivateKey {
         #[cfg(feature = "fips")]
         let expanded = expand(set, seed)?;
         #[cfg(not(feature = "fips"))]
-        let expanded = crate::crypto::portable::ml_kem::PrivateKey::from_seed(set, seed)?.expanded()?;
+        let expanded = crate::portable::ml_kem::PrivateKey::from_seed(set, seed)?.expanded()?;
         Self::from_expanded(set, &expanded)
     }
 
@@ -75,7 +75,7 @@ impl PrivateKey {
         check(unsafe { aws::EVP_PKEY_kem_check_key(key.get()) }, Error::AttributeValueInvalid)?;
         // The FIPS module's library does not have these checks for ML-KEM.
         #[cfg(feature = "fips")]
-        crate::crypto::portable::ml_kem::PrivateKey::from_expanded(set, expanded)?;
+        crate::portable::ml_kem::PrivateKey::from_expanded(set, expanded)?;
         Ok(Self { set, key, expanded: Secret::from(expanded) })
     }
 
@@ -122,7 +122,7 @@ impl PublicKey {
         // SAFETY: a context of a live key.
         check(unsafe { aws::EVP_PKEY_public_check(key.call()?.get()) }, Error::AttributeValueInvalid)?;
         #[cfg(feature = "fips")]
-        crate::crypto::portable::ml_kem::PublicKey::new(set, public)?;
+        crate::portable::ml_kem::PublicKey::new(set, public)?;
         Ok(Self { set, key })
     }
 

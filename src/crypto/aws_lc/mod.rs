@@ -22,7 +22,7 @@ pub mod rsa;
 pub mod sha;
 pub mod x25519;
 
-use crate::error::{Error, Result};
+use strongroom_base::error::{Error, Result};
 
 /// AWS-LC's 1 is Ok; anything else is `error`, and the thread's error queue is emptied.
 fn check(code: std::os::raw::c_int, error: Error) -> Result<()> {

@@ -2,9 +2,9 @@
 
 use super::big::{Big, write_padded};
 use super::{check, not_null, owned};
-use crate::crypto::Secret;
-use crate::error::{Error, Result};
+use crate::Secret;
 use aws_lc_sys as aws;
+use strongroom_base::error::{Error, Result};
 
 owned!(
     /// Room for intermediate results.

@@ -1,7 +1,7 @@
 //! Random bytes from AWS-LC's CTR-DRBG, per thread, reseeded across fork.
 
 use super::check;
-use crate::error::{Error, Result};
+use strongroom_base::error::{Error, Result};
 
 /// Fills `out`; `RandomNoRng` when there is no randomness.
 pub fn fill(out: &mut [u8]) -> Result<()> {

@@ -2,10 +2,10 @@
 
 use super::big::{self, Big};
 use super::{check, not_null, owned};
-use crate::crypto::{Hash, RsaParts, RsaPublic, Secret, client, pkcs1, portable};
-use crate::error::{Error, Result};
+use crate::{Hash, RsaParts, RsaPublic, Secret, client, pkcs1, portable};
 use aws_lc_sys as aws;
 use std::ptr::null_mut;
+use strongroom_base::error::{Error, Result};
 
 owned!(
     /// An RSA key.

@@ -1,8 +1,8 @@
 //! X25519 (RFC 7748).
 
 use super::check;
-use crate::crypto::Secret;
-use crate::error::{Error, Result};
+use crate::Secret;
+use strongroom_base::error::{Error, Result};
 
 /// The public key of any 32 bytes.
 pub fn public(private: &[u8; 32]) -> [u8; 32] {

@@ -84,7 +84,7 @@ pub fn is_known(number: &[u8]) -> bool {
 }
 
 /// All primes, by length; of each length, RFC 7919's comes first.
-#[cfg(test)]
+#[cfg(any(test, feature = "testing"))]
 pub fn all() -> Vec<Vec<u8>> {
     PRIMES.iter().flat_map(|(bits, e, pi)| [prime(*bits, E, *e), prime(*bits, PI, *pi)]).collect()
 }

@@ -1,14 +1,14 @@
 //! The groups, and both implementations of modular exponentiation.
 
 use super::*;
-use crate::crypto::portable;
+use crate::portable;
 
 /// SHA-256 of the primes as they are published (OpenSSL's `openssl genpkey -genparam -algorithm DH`).
 #[test]
 fn the_primes_are_the_published_ones() {
     let digests: Vec<String> = groups::all()
         .iter()
-        .map(|prime| base16ct::lower::encode_string(&crate::crypto::Hash::Sha256.digest(prime)[..8]))
+        .map(|prime| base16ct::lower::encode_string(&crate::Hash::Sha256.digest(prime)[..8]))
         .collect();
     let published = [
         "9cd3b7f336872f46",

@@ -10,17 +10,17 @@ mod ciphers;
 mod pairs;
 
 use super::*;
-use crate::dice::Dice;
 use ciphers::*;
 use pairs::*;
 use std::time::{Duration, Instant};
+use strongroom_base::dice::Dice;
 
 /// Random numbers, bytes and choices.
 struct Chance(Dice);
 
 impl Chance {
     fn next(&mut self) -> u64 {
-        self.0.next()
+        self.0.next_u64()
     }
     fn below(&mut self, end: usize) -> usize {
         self.0.below(end)

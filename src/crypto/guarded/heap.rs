@@ -20,13 +20,13 @@ pub mod owners;
 #[cfg(test)]
 mod tests;
 
-use crate::error::{Error, Result};
 use dlmalloc::Dlmalloc;
 use owners::MARK;
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::ptr::null_mut;
 use std::sync::atomic::{AtomicPtr, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use strongroom_base::error::{Error, Result};
 
 #[global_allocator]
 static HEAP: Heap = Heap;

@@ -4,13 +4,13 @@ pub mod ccm;
 pub mod key_wrap;
 pub mod xts;
 
-use crate::crypto::{Direction, Mode, parts};
-use crate::error::{Error, Result};
+use crate::{Direction, Mode, parts};
 use aes::cipher::{Array, BlockCipherDecrypt, BlockCipherEncrypt, KeyInit};
 use aes::{Aes128, Aes192, Aes256};
 use cmac::Mac;
 use ghash::GHash;
 use ghash::universal_hash::UniversalHash;
+use strongroom_base::error::{Error, Result};
 use subtle::ConstantTimeEq;
 use zeroize::Zeroizing;
 

@@ -1,8 +1,8 @@
 //! ChaCha20-Poly1305 (RFC 8439), one message at a time.
 
-use crate::error::{Error, Result};
 use chacha20poly1305::aead::{AeadInOut, KeyInit, inout::InOutBuf};
 use chacha20poly1305::{ChaCha20Poly1305, Tag};
+use strongroom_base::error::{Error, Result};
 
 /// Bytes of a tag.
 pub const TAG: usize = 16;

@@ -2,11 +2,11 @@
 //! are then compiled only for the differential tests, because the linker could not find out that the library does not
 //! use them.
 
-use crate::crypto::{Curve, Secret};
-use crate::error::{Error, Result};
+use crate::{Curve, Secret};
 use ecdsa::signature::hazmat::{PrehashSigner, PrehashVerifier};
 use ecdsa::{Signature, SigningKey, VerifyingKey};
 use p256::elliptic_curve::{self, ecdh, sec1::ToSec1Point};
+use strongroom_base::error::{Error, Result};
 
 macro_rules! curves {
     ($($(#[$when:meta])* $name:ident => $curve:ty,)*) => {
@@ -127,7 +127,7 @@ impl PrivateKey {
     pub fn generate(curve: Curve) -> Result<Secret> {
         loop {
             let mut scalar = Secret::zeroed(curve.field_length());
-            crate::crypto::portable::random::fill(&mut scalar)?;
+            crate::portable::random::fill(&mut scalar)?;
             if curve == Curve::P521 {
                 scalar[0] &= 1;
             }

@@ -1,10 +1,10 @@
 //! Ed25519 and Ed25519ph (RFC 8032). The crate has no Ed25519ctx: `MechanismParamInvalid`.
 
-use crate::crypto::{EdScheme, Secret};
-use crate::error::{Error, Result};
+use crate::{EdScheme, Secret};
 use ed25519_dalek::{Signature, Signer, SigningKey, VerifyingKey};
 use sha2::{Digest, Sha512};
 use std::collections::BTreeMap;
+use strongroom_base::error::{Error, Result};
 
 pub struct PrivateKey(SigningKey);
 pub struct PublicKey(VerifyingKey);

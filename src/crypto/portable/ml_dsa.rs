@@ -1,10 +1,10 @@
 //! ML-DSA (FIPS 204) over the message representative.
 
-use crate::crypto::Secret;
-use crate::crypto::ml_dsa::{Representative, SEED, Set, key_hash};
-use crate::crypto::stack::with_room;
-use crate::error::{Error, Result};
+use crate::Secret;
+use crate::ml_dsa::{Representative, SEED, Set, key_hash};
+use crate::stack::with_room;
 use ml_dsa::{ExpandedSigningKey, MlDsa44, MlDsa65, MlDsa87, MlDsaParams, Signature, VerifyingKey};
+use strongroom_base::error::{Error, Result};
 
 /// A private key of any set.
 trait Signs: Send + Sync {

@@ -1,12 +1,12 @@
 //! ML-KEM (FIPS 203).
 
-use crate::crypto::Secret;
-use crate::crypto::ml_kem::{SEED, Set};
-use crate::error::{Error, Result};
+use crate::Secret;
+use crate::ml_kem::{SEED, Set};
 #[allow(deprecated)] // The form that PKCS#11 stores.
 use ml_kem::ExpandedKeyEncoding;
 use ml_kem::{B32, Decapsulate, DecapsulationKey, EncapsulationKey, KeyExport};
 use ml_kem::{MlKem512, MlKem768, MlKem1024};
+use strongroom_base::error::{Error, Result};
 use zeroize::{Zeroize, Zeroizing};
 
 /// A private key of any set.
@@ -139,7 +139,7 @@ impl PublicKey {
     }
 
     /// Encapsulates with randomness that the caller chooses, for published vectors.
-    pub(in crate::crypto) fn encapsulate_with(&self, randomness: &B32) -> (Vec<u8>, Secret) {
+    pub(crate) fn encapsulate_with(&self, randomness: &B32) -> (Vec<u8>, Secret) {
         self.key.encapsulate(randomness)
     }
 }

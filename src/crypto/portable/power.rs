@@ -1,9 +1,9 @@
 //! Modular exponentiation by `crypto-bigint`.
 
-use crate::crypto::Secret;
-use crate::error::{Error, Result};
+use crate::Secret;
 use crypto_bigint::modular::{BoxedMontyForm, BoxedMontyParams};
 use crypto_bigint::{BoxedUint, Odd};
+use strongroom_base::error::{Error, Result};
 use zeroize::Zeroize;
 
 /// `base` to the power of `exponent` modulo an odd `modulus`. The result is as long as `modulus`; `base` is smaller.

@@ -1,6 +1,6 @@
 //! Random bytes from the operating system.
 
-use crate::error::{Error, Result};
+use strongroom_base::error::{Error, Result};
 
 /// Fills `out`; `RandomNoRng` when the system has no randomness.
 pub fn fill(out: &mut [u8]) -> Result<()> {

@@ -1,11 +1,11 @@
 //! RSA (RFC 8017), 1024 to 8192 bits (generation from 2048), odd public exponents from 3.
 
 use super::factors::factors;
-use crate::crypto::{Hash, RsaParts, RsaPublic, Secret, pkcs1};
-use crate::error::{Error, Result};
+use crate::{Hash, RsaParts, RsaPublic, Secret, pkcs1};
 use rsa::hazmat::{rsa_decrypt_and_check, rsa_encrypt};
 use rsa::traits::{PrivateKeyParts, PublicKeyParts};
 use rsa::{BoxedUint, PrivateKey as LibraryPrivateKey, PublicKey as LibraryPublicKey};
+use strongroom_base::error::{Error, Result};
 
 pub struct PrivateKey {
     key: LibraryPrivateKey,

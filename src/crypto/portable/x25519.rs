@@ -1,7 +1,7 @@
 //! X25519 (RFC 7748).
 
-use crate::crypto::Secret;
-use crate::error::{Error, Result};
+use crate::Secret;
+use strongroom_base::error::{Error, Result};
 use subtle::ConstantTimeEq;
 use x25519_dalek::{X25519_BASEPOINT_BYTES, x25519};
 use zeroize::Zeroizing;

@@ -2,13 +2,13 @@
 //! have a large prime factor, which was itself found at random.
 
 use super::rsa::{number, parts_of};
-use crate::crypto::{RsaParts, random};
-use crate::error::{Error, Result};
+use crate::{RsaParts, random};
 use crypto_bigint::{BoxedUint, CheckedAdd, ConcatenatingSquare, Gcd, NonZero, Odd, Resize};
 use crypto_primes::Flavor;
 use crypto_primes::fips::{FipsOptions, is_prime};
 use getrandom::SysRng;
 use getrandom::rand_core::UnwrapErr;
+use strongroom_base::error::{Error, Result};
 
 /// Rounds of Miller and Rabin's test: more than FIPS 186-4, table C.3, asks for.
 const ROUNDS: FipsOptions = FipsOptions::with_mr_iterations(8).with_trial_division_test().with_lucas_test();
@@ -140,9 +140,9 @@ mod tests {
     fn keys_sign_in_both_implementations() {
         let parts = generate(2048, &[1, 0, 1]).unwrap();
         let (mut ours, mut theirs) = ([0; 256], [0; 256]);
-        crate::crypto::rsa::PrivateKey::new(&parts).unwrap().sign_pkcs1(b"data", &mut ours).unwrap();
+        crate::rsa::PrivateKey::new(&parts).unwrap().sign_pkcs1(b"data", &mut ours).unwrap();
         super::super::rsa::PrivateKey::new(&parts).unwrap().sign_pkcs1(b"data", &mut theirs).unwrap();
         assert_eq!(ours, theirs);
-        crate::crypto::rsa::PublicKey::new(&parts.public).unwrap().verify_pkcs1(b"data", &ours).unwrap();
+        crate::rsa::PublicKey::new(&parts.public).unwrap().verify_pkcs1(b"data", &ours).unwrap();
     }
 }

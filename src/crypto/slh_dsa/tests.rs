@@ -2,13 +2,13 @@
 //! (`fips205`). In pkcs11-tests, `slh_dsa.rs` has every set, and `vectors.rs` all other vectors.
 
 use super::*;
-use crate::crypto::Hash;
+use crate::Hash;
 use fips205::pre_hash;
 use fips205::traits::{KeyGen, Signer, Verifier};
 use serde_json::Value;
 
 fn vectors() -> Value {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/pkcs11-tests/vectors/acvp/slh-dsa.json");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../pkcs11-tests/vectors/acvp/slh-dsa.json");
     serde_json::from_str(&std::fs::read_to_string(path).unwrap()).unwrap()
 }
 

@@ -1,12 +1,12 @@
 //! AES-CCM (SP 800-38C), one message at a time.
 
 use super::{CipherContext, by_length};
-use crate::crypto::aws_lc::check;
-use crate::crypto::parts::check_ccm;
-use crate::crypto::{Direction, Secret};
-use crate::error::{Error, Result};
+use crate::aws_lc::check;
+use crate::parts::check_ccm;
+use crate::{Direction, Secret};
 use aws_lc_sys as aws;
 use std::ptr::{null, null_mut};
+use strongroom_base::error::{Error, Result};
 
 /// A context with key, nonce, additional data, and the lengths of tag and data. `tag` is the tag of a message to
 /// decrypt, or NULL.

@@ -1,11 +1,11 @@
 //! AES key wrap: RFC 3394 and, padded, RFC 5649.
 
 use super::Schedule;
-use crate::crypto::aws_lc::check;
-use crate::crypto::{Direction, Secret};
-use crate::error::{Error, Result};
+use crate::aws_lc::check;
+use crate::{Direction, Secret};
 use aws_lc_sys as aws;
 use std::ptr::null;
+use strongroom_base::error::{Error, Result};
 
 /// A prepared wrapping key. Any number of threads can use it at once.
 pub struct WrappingKey {

@@ -2,12 +2,12 @@
 //! AES-128.
 
 use super::CipherContext;
-use crate::crypto::aws_lc::check;
-use crate::crypto::parts::check_xts;
-use crate::crypto::{Direction, portable};
-use crate::error::{Error, Result};
+use crate::aws_lc::check;
+use crate::parts::check_xts;
+use crate::{Direction, portable};
 use aws_lc_sys as aws;
 use std::ptr::null_mut;
+use strongroom_base::error::{Error, Result};
 
 /// `key`: two AES keys of 16 or 32 bytes, which differ (`KeySizeRange`); `unit`: the data unit's number, little-endian.
 /// `input` has 16 to 2^24 bytes (`DataLenRange`), and `out` as many.

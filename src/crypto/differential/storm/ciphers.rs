@@ -1,7 +1,7 @@
 //! Ciphers and digests.
 
 use super::*;
-use crate::crypto::sha512_t::Running;
+use crate::sha512_t::Running;
 use hmac::digest::{Digest, block_api::BlockSizeUser};
 use hmac::{KeyInit, Mac, SimpleHmac};
 

@@ -42,7 +42,7 @@ fn free(start: *mut u8, size: usize) {
 
 /// Runs `look` in a forked child, which has a single thread, and fails unless it returns true.
 fn in_a_child(look: impl FnOnce() -> bool) {
-    let held = crate::crypto::guarded::fork_guard();
+    let held = crate::guarded::fork_guard();
     // SAFETY: the child looks, and leaves without coming back here.
     let child = unsafe { libc::fork() };
     drop(held);
@@ -64,7 +64,7 @@ fn in_a_child(look: impl FnOnce() -> bool) {
 fn blocks_are_in_no_dump() {
     for size in SIZES {
         let start = filled(size, 1);
-        assert!(crate::crypto::guarded::tests::flags(start.addr()).contains(" dd"), "size {size}");
+        assert!(crate::guarded::tests::flags(start.addr()).contains(" dd"), "size {size}");
         free(start, size);
     }
 }
@@ -76,7 +76,7 @@ fn aws_lc_has_its_blocks_here() {
         // SAFETY: allocated, made longer and freed by AWS-LC.
         unsafe {
             let start = aws_lc_sys::OPENSSL_realloc(aws_lc_sys::OPENSSL_malloc(size), 2 * size + 1);
-            assert!(crate::crypto::guarded::tests::flags(start.addr()).contains(" dd"), "size {size}");
+            assert!(crate::guarded::tests::flags(start.addr()).contains(" dd"), "size {size}");
             aws_lc_sys::OPENSSL_free(start);
         }
     }
@@ -183,7 +183,7 @@ fn without_mappings_memory_is_only_wiped() {
         NO_MAPPINGS.set(true);
         let blocks: Vec<_> =
             (0..400).map(|n| (SIZES[n % 8], n as u8, filled(SIZES[n % 8], n as u8))).collect();
-        let dumped = |start: *mut u8| !crate::crypto::guarded::tests::flags(start.addr()).contains(" dd");
+        let dumped = |start: *mut u8| !crate::guarded::tests::flags(start.addr()).contains(" dd");
         let fell_back = blocks.iter().any(|block| block.0 <= LARGEST && dumped(block.2))
             && blocks.iter().any(|block| block.0 > LARGEST && dumped(block.2));
         let whole = blocks.iter().all(|(size, byte, start)| holds(*start, *size, *byte));

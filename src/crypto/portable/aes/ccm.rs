@@ -2,10 +2,10 @@
 //! and tag as types: 49 pairs for each key length.
 
 use super::{Block, CounterStream, Schedule, xor};
-use crate::crypto::Secret;
-use crate::crypto::parts::check_ccm;
-use crate::error::{Error, Result};
+use crate::Secret;
+use crate::parts::check_ccm;
 use aes::cipher::Array;
+use strongroom_base::error::{Error, Result};
 use subtle::ConstantTimeEq;
 
 /// CBC-MAC: each block XORed in and encrypted, a short last one filled with zeros.

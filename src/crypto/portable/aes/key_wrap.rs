@@ -1,9 +1,9 @@
 //! AES key wrap: RFC 3394 and, padded, RFC 5649.
 
-use crate::crypto::Secret;
-use crate::error::{Error, Result};
+use crate::Secret;
 use aes_kw::cipher::KeyInit;
 use aes_kw::{KwAes128, KwAes192, KwAes256, KwpAes128, KwpAes192, KwpAes256};
+use strongroom_base::error::{Error, Result};
 
 /// Runs a key-wrap of the type that fits the key's length.
 macro_rules! by_length {

@@ -1,9 +1,9 @@
 //! AES-XTS (IEEE 1619, SP 800-38E), one data unit at a time.
 
 use super::{Block, Schedule, xor};
-use crate::crypto::Direction;
-use crate::crypto::parts::check_xts;
-use crate::error::{Error, Result};
+use crate::Direction;
+use crate::parts::check_xts;
+use strongroom_base::error::{Error, Result};
 
 /// The tweak times α: a shift of a little-endian number, modulo x^128 + x^7 + x^2 + x + 1.
 fn next(tweak: &Block) -> Block {

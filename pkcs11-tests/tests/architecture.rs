@@ -1,0 +1,315 @@
+//! Architecture rules that neither the crate graph nor clippy checks: the layers inside a crate, where `unsafe` and C structures
+//! may occur, the single list of mechanisms, and the length of files.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+/// The modules of a directory from the top layer down; those between two `>` are in the same layer. Each may use only lower
+/// layers. Modules that are not listed may use all of them, and may be used by all.
+const LAYERS: &[(&str, &str)] = &[
+    ("model", "mechanism > object > config"),
+    ("token", "admin > session > token > store > audit"),
+    ("token/token", "backup > cluster > people > resets > objects > audit > policy > records"),
+    (
+        "token/session",
+        "application derive dual fork login messages objects random saved wrap > keys operation > key_check parameter \
+         > sessions > library > logger state tracer > running sink slot table",
+    ),
+    ("cli", "certificate > crypto kms > key > replicate"),
+    (
+        KEY_COMMANDS,
+        "create lifecycle replicate transport wrap > import rotate > generate > describe > list > attributes \
+         > key_stores refusal versions > find method result state > algorithm names",
+    ),
+];
+
+const KEY_COMMANDS: &str = "cli/key";
+
+fn sources() -> Vec<(PathBuf, String)> {
+    fn walk(folder: &Path, found: &mut Vec<(PathBuf, String)>) {
+        for entry in fs::read_dir(folder).expect("source folder") {
+            let path = entry.expect("entry").path();
+            if path.is_dir() {
+                walk(&path, found);
+            } else if path.extension().is_some_and(|e| e == "rs") {
+                let text = fs::read_to_string(&path).expect("source file");
+                found.push((path, text));
+            }
+        }
+    }
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../src");
+    let mut found = Vec::new();
+    walk(&root, &mut found);
+    assert!(found.len() > 30, "the walk found only {} files", found.len());
+    found.into_iter().map(|(p, t)| (p.strip_prefix(&root).expect("below src").to_owned(), t)).collect()
+}
+
+/// The lines of a file that are not comments, with their numbers.
+fn code(text: &str) -> impl Iterator<Item = (usize, &str)> {
+    text.lines().enumerate().filter(|(_, l)| !l.trim_start().starts_with("//"))
+}
+
+/// As [`code`], but a `use` is one line for each path in it, however it is nested and broken into lines.
+fn code_with_paths(text: &str) -> Vec<(usize, String)> {
+    let (mut found, mut lines) = (Vec::new(), code(text));
+    while let Some((number, line)) = lines.next() {
+        let mut statement = line.to_owned();
+        let mut words = line.split_whitespace().skip_while(|word| word.starts_with("pub"));
+        if words.next() != Some("use") {
+            found.push((number, statement));
+            continue;
+        }
+        while !statement.contains(';') {
+            statement += lines.next().expect("the end of a use").1;
+        }
+        found.extend(paths(&statement).into_iter().map(|path| (number, path)));
+    }
+    found
+}
+
+/// `a::{b, c::{d}};` has the paths `a::b` and `a::c::d`.
+fn paths(tree: &str) -> Vec<String> {
+    let (mut found, mut lists, mut path) = (Vec::new(), vec![String::new()], String::new());
+    for letter in tree.chars() {
+        match letter {
+            '{' => lists.push(path.clone()),
+            ',' | '}' | ';' => {
+                if lists.last() != Some(&path) {
+                    found.push(path);
+                }
+                lists.pop_if(|_| letter == '}');
+                path = lists.last().cloned().unwrap_or_default();
+            }
+            ' ' if path.ends_with("::") => {}
+            _ => path.push(letter),
+        }
+    }
+    found
+}
+
+/// The names that a line has right after `inside`: `room` in `crate::room::file`.
+fn names_after<'a>(line: &'a str, inside: &'a str) -> impl Iterator<Item = &'a str> {
+    let name = |piece: &'a str| piece.split(|c: char| !c.is_alphanumeric() && c != '_').next();
+    line.split(inside).skip(1).filter_map(name).filter(|name| !name.is_empty())
+}
+
+/// Finds which of `names` a line has right after `inside`.
+fn named<'a>(line: &str, inside: &str, names: &'a [(&'a str, u32)]) -> Vec<&'a (&'a str, u32)> {
+    names_after(line, inside).filter_map(|name| names.iter().find(|(known, _)| *known == name)).collect()
+}
+
+#[test]
+fn a_use_is_seen_in_every_form() {
+    const MODULES: &[(&str, u32)] = &[("error", 0), ("store", 1), ("token", 2), ("ffi", 3)];
+    let text = "pub use crate::{\n    error::{Error, lock},\n    // store,\n    token::{self as t},\n};\ncrate::ffi::f();";
+    let rooms = code_with_paths(text).into_iter().flat_map(|(_, line)| named(&line, "crate::", MODULES));
+    assert_eq!(rooms.map(|(room, _)| *room).collect::<Vec<_>>(), ["error", "error", "token", "ffi"]);
+}
+
+/// The Windows provider uses the client crate, so it must bring no token, database or async runtime.
+#[test]
+fn the_client_builds_without_the_library() {
+    let tree =
+        ["tree", "--package", "strongroom-client", "--edges", "normal", "--prefix", "none", "--offline"];
+    let tree = Command::new(env!("CARGO"))
+        .args(tree)
+        .arg("--no-default-features")
+        .output()
+        .expect("cargo tree")
+        .stdout;
+    let tree = String::from_utf8(tree).expect("text");
+    let packages: BTreeSet<&str> = tree.lines().filter_map(|line| line.split(' ').next()).collect();
+    assert!(packages.contains("strongroom-client"), "cargo tree says: {tree}");
+    for unwanted in
+        ["strongroom-token", "rusqlite", "libsqlite3-sys", "aws-lc-sys", "aws-lc-fips-sys", "tokio"]
+    {
+        assert!(!packages.contains(unwanted), "strongroom-client needs {unwanted}");
+    }
+}
+
+/// How a file that lies this deep in a room begins the paths of the room's folders.
+fn ways_into(room: &str, depth: usize) -> Vec<String> {
+    let from_root =
+        room.split_once('/').map_or_else(|| "crate/".into(), |(_, rest)| format!("crate/{rest}/"));
+    [from_root.replace('/', "::")].into_iter().chain((depth == 1).then(|| "super::".to_owned())).collect()
+}
+
+#[test]
+fn arrows_between_folders_point_down_only() {
+    let sources = sources();
+    for (room, folders) in LAYERS {
+        let folders = folders.split('>').zip(0..);
+        let folders: Vec<(&str, u32)> =
+            folders.flat_map(|(row, floor)| row.split_whitespace().map(move |name| (name, floor))).collect();
+        let mut arrows = 0;
+        for (path, text) in &sources {
+            let Ok(below) = path.strip_prefix(room) else { continue };
+            let parts: Vec<&str> = below.iter().filter_map(|part| part.to_str()).collect();
+            let own = parts[0].trim_end_matches(".rs");
+            let is_test = parts.iter().any(|part| part.trim_end_matches(".rs") == "tests");
+            let Some((_, floor)) = folders.iter().find(|(name, _)| *name == own && !is_test) else {
+                continue;
+            };
+            let ways = ways_into(room, parts.len());
+            for (number, line) in code_with_paths(text) {
+                for (name, other) in ways.iter().flat_map(|inside| named(&line, inside, &folders)) {
+                    arrows += 1;
+                    let place = format!("{}:{}", path.display(), number + 1);
+                    assert!(
+                        floor < other || own == *name,
+                        "{place}: {room}/{own} must not name {room}/{name}"
+                    );
+                }
+            }
+            for (number, line) in code(text).filter(|_| parts.len() <= 2) {
+                let out = ["super::super::super", "super::super::{"].iter().any(|up| line.contains(up));
+                assert!(!out, "{}:{}: name it from {}", path.display(), number + 1, ways[0]);
+            }
+        }
+        assert!(arrows > 20, "only {arrows} arrows seen in {room}: the guard has gone blind");
+    }
+}
+
+/// `key.rs` uses all files of its folder, so whatever one of them took from it would close a circle.
+#[test]
+fn the_commands_for_keys_take_nothing_from_their_parent() {
+    let (_, order) = LAYERS.iter().find(|(room, _)| *room == KEY_COMMANDS).expect("their order");
+    let has_place = |name: &str| order.split_whitespace().any(|known| known == name);
+    for (path, text) in sources() {
+        let Ok(below) = path.strip_prefix(KEY_COMMANDS) else { continue };
+        let own = below.iter().next().and_then(|own| own.to_str()).expect("a name").trim_end_matches(".rs");
+        assert!(has_place(own), "{}: give it a place in LAYERS", path.display());
+        let ways = ways_into(KEY_COMMANDS, below.iter().count());
+        for (number, line) in code_with_paths(&text) {
+            for name in ways.iter().flat_map(|inside| names_after(&line, inside)) {
+                assert!(has_place(name), "{}:{}: move {name} out of key.rs", path.display(), number + 1);
+            }
+        }
+    }
+}
+
+/// The files and directories that deal with C or raw memory. Only they may have `unsafe` and C structures.
+const UNSAFE_ALLOWED: &[&str] = &[
+    "cli/key/import/pkcs11/module.rs",
+    "cli/windows/calls.rs",
+    "crypto/aws_lc",
+    "crypto/guarded",
+    "crypto/guarded.rs",
+    "crypto/guarded_windows.rs",
+    "module",
+    "pkcs11",
+    "server/activation.rs",
+    "server/p11_kit",
+    "server/peer.rs",
+    "token/store/vfs",
+    "token/store/vfs.rs",
+    "windows/memory.rs",
+    "windows/system.rs",
+    "windows/table.rs",
+];
+
+fn is_beside_c(path: &Path) -> bool {
+    UNSAFE_ALLOWED.iter().any(|allowed| path.starts_with(allowed))
+}
+
+#[test]
+fn unsafe_stays_in_its_rooms() {
+    let mut blocks = 0;
+    for (path, text) in sources() {
+        let allowed = is_beside_c(&path);
+        let lines: Vec<&str> = text.lines().collect();
+        for (number, line) in code(&text) {
+            if !line.split(|c: char| !c.is_alphanumeric() && c != '_').any(|w| w == "unsafe") {
+                continue;
+            }
+            assert!(allowed, "{}:{}: unsafe outside its rooms", path.display(), number + 1);
+            if line.contains("unsafe {") {
+                blocks += 1;
+                let reason = lines[number.saturating_sub(6)..=number].iter().any(|l| l.contains("SAFETY:"));
+                assert!(reason, "{}:{}: an unsafe block without SAFETY", path.display(), number + 1);
+            }
+        }
+    }
+    assert!(blocks > 10, "only {blocks} unsafe blocks seen: the guard has gone blind");
+}
+
+#[test]
+fn c_structs_stay_in_ffi() {
+    let structs = [
+        "_PTR",
+        "CK_ATTRIBUTE,",
+        "CK_ATTRIBUTE}",
+        "CK_MECHANISM,",
+        "CK_FUNCTION_LIST",
+        "CK_C_INITIALIZE_ARGS",
+        "*const ",
+        "*mut ",
+    ];
+    for (path, text) in sources() {
+        if is_beside_c(&path) {
+            continue;
+        }
+        for (number, line) in code(&text) {
+            for name in structs {
+                assert!(!line.contains(name), "{}:{}: {name} above ffi", path.display(), number + 1);
+            }
+        }
+    }
+}
+
+/// No file outside `mechanism/` may hold a list of mechanisms. A few single numbers with a reason are allowed (the
+/// parameters of PSS and OAEP name hashes by CKM_ numbers), but no table.
+#[test]
+fn mechanisms_are_listed_once() {
+    for (path, text) in sources() {
+        let allowed = path.starts_with("model/mechanism")
+            || ["pkcs11/params.rs", "windows/padding.rs"].iter().any(|file| path == Path::new(file));
+        if allowed {
+            continue;
+        }
+        let program = text.split("#[cfg(test)]").next().unwrap_or_default();
+        let named: usize = code(program).map(|(_, l)| l.matches("CKM_").count()).sum();
+        assert!(named <= 3, "{}: {named} mechanisms named outside mechanism/", path.display());
+    }
+}
+
+#[test]
+fn files_stay_readable() {
+    for (path, text) in sources() {
+        let lines = text.lines().count();
+        assert!(lines <= 600, "{}: {lines} lines; split it", path.display());
+        assert!(text.starts_with("//!"), "{}: no //! opening", path.display());
+    }
+}
+
+/// Both implementations of a primitive are in files of the same name. Each function that both have must be in the
+/// random cases that compare them (`ci/differential`). The exceptions: random bytes are never equal, `set` returns
+/// only what the key was made with, and `complete` is a single function.
+#[test]
+fn what_both_implementations_do_is_compared() {
+    const NOT_COMPARED: [&str; 3] = ["random::fill", "ml_kem::set", "rsa::complete"];
+    let sources = sources();
+    let storm = || sources.iter().filter(|(path, _)| path.starts_with("crypto/differential"));
+    let functions = |text: &str| -> Vec<String> {
+        let names = text.split("pub fn ").skip(1);
+        names.map(|rest| rest.chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect()).collect()
+    };
+    let mut shared = 0;
+    for (path, ours) in &sources {
+        let Ok(file) = path.strip_prefix("crypto/aws_lc") else { continue };
+        let portable = Path::new("crypto/portable").join(file);
+        let Some((_, theirs)) = sources.iter().find(|(path, _)| *path == portable) else { continue };
+        let module = file.with_extension("").to_str().expect("text").replace('/', "::");
+        let theirs = functions(theirs);
+        for name in functions(ours).iter().filter(|name| theirs.contains(name)) {
+            shared += 1;
+            let (module_named, called) = (format!("aws_lc::{module}::"), format!("{name}("));
+            let is_there = storm().any(|(_, text)| text.contains(&module_named) && text.contains(&called));
+            let wanted = !NOT_COMPARED.contains(&format!("{module}::{name}").as_str());
+            assert!(is_there || !wanted, "{module}::{name} is not in crypto/differential/storm");
+        }
+    }
+    assert!(shared > 50, "only {shared} functions seen: the guard has gone blind");
+}

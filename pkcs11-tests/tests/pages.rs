@@ -1,0 +1,185 @@
+//! Links and references work: every page and heading that a page or a comment names exists.
+#![allow(clippy::expect_used)]
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+const NOT_OURS: [&str; 4] = ["target", ".git", "released", "vectors"];
+
+fn root() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the repository")
+}
+
+/// All text files of the project whose names end like this.
+fn files(ending: &str) -> Vec<(PathBuf, String)> {
+    fn walk(folder: &Path, ending: &str, found: &mut Vec<(PathBuf, String)>) {
+        for entry in fs::read_dir(folder).expect("a folder") {
+            let path = entry.expect("an entry").path();
+            let name = path.file_name().unwrap_or_default().to_string_lossy();
+            if path.is_dir() {
+                if !NOT_OURS.contains(&&*name) {
+                    walk(&path, ending, found);
+                }
+            } else if name.ends_with(ending) {
+                found.push((path.clone(), fs::read_to_string(&path).expect("a text")));
+            }
+        }
+    }
+    let mut found = Vec::new();
+    walk(root(), ending, &mut found);
+    found
+}
+
+/// A heading in the form that links to it use.
+fn anchor(heading: &str) -> String {
+    let kept = heading.trim().chars().filter(|c| c.is_alphanumeric() || " -_".contains(*c));
+    kept.collect::<String>().to_lowercase().replace(' ', "-")
+}
+
+fn headings(page: &Path) -> Vec<String> {
+    let text = fs::read_to_string(page).expect("a page");
+    let mut in_code = false;
+    let is_heading = |line: &&str| {
+        in_code ^= line.starts_with("```");
+        !in_code && line.starts_with('#')
+    };
+    text.lines().filter(is_heading).map(|line| line.trim_start_matches('#').trim().to_owned()).collect()
+}
+
+#[test]
+fn links_lead_somewhere() {
+    let mut links = 0;
+    for (page, text) in files(".md") {
+        let folder = page.parent().expect("a folder");
+        for link in text.split("](").skip(1).filter_map(|rest| rest.split(')').next()) {
+            if link.contains("://") || link.contains(char::is_whitespace) {
+                continue;
+            }
+            links += 1;
+            let (path, part) = link.split_once('#').unwrap_or((link, ""));
+            let target = if path.is_empty() { page.clone() } else { folder.join(path) };
+            assert!(target.exists(), "{}: {link} is not there", page.display());
+            let is_there = || headings(&target).iter().any(|heading| anchor(heading) == part);
+            assert!(part.is_empty() || is_there(), "{}: {link} has no such heading", page.display());
+        }
+    }
+    assert!(links > 100, "only {links} links seen: the guard has gone blind");
+}
+
+/// Comments and messages name pages as `docs/page.md`, or `docs/page.md, "Heading"`.
+#[test]
+fn pages_that_the_code_names_are_there() {
+    let mut named = 0;
+    let is_of_a_path = |c: char| c.is_ascii_alphanumeric() || "/._-".contains(c);
+    for (file, text) in [".rs", ".sh", "run", ".toml"].iter().flat_map(|ending| files(ending)) {
+        let text = text.replace("\n//! ", " ").replace("\n/// ", " ");
+        for (end, _) in text.match_indices(".md") {
+            let begin = text[..end].rfind(|c| !is_of_a_path(c)).map_or(0, |before| before + 1);
+            let (name, rest) = (&text[begin..end + 3], &text[end + 3..]);
+            let known = name.starts_with("docs/") || ["README.md", "ARCHITECTURE.md"].contains(&name);
+            if !known || file.ends_with("tests/pages.rs") {
+                continue;
+            }
+            named += 1;
+            let beside = file.parent().expect("a folder").join(name);
+            let page = if root().join(name).exists() { root().join(name) } else { beside };
+            assert!(page.exists(), "{}: {name} is not there", file.display());
+            if let Some(heading) = rest.strip_prefix(", \"").and_then(|rest| rest.split('"').next()) {
+                let heading = heading.trim_end_matches(',');
+                let is_there = headings(&page).iter().any(|there| there == heading);
+                assert!(is_there, "{}: {name} has no heading {heading:?}", file.display());
+            }
+        }
+    }
+    assert!(named > 10, "only {named} pages seen: the guard has gone blind");
+}
+
+/// People type what a page shows on machines that are in use. These options delete a token with all its keys, so the text just
+/// before them says that. The configuration in /etc may have other slots.
+#[test]
+fn no_page_takes_anything_from_its_reader() {
+    const CONFIG: &str = "/etc/strongroom/config.toml";
+    let mut pages = 0;
+    for (page, text) in files(".md") {
+        let paragraphs: Vec<_> = text.split("\n\n").collect();
+        for (number, paragraph) in paragraphs.iter().enumerate() {
+            let says_so = paragraphs[number.saturating_sub(1)..=number]
+                .iter()
+                .any(|text| text.contains("all its keys"));
+            let makes_token =
+                ["--init-token", "--initialize "].iter().any(|option| paragraph.contains(option));
+            assert!(!makes_token || says_so, "{}: does not say what it deletes: {paragraph}", page.display());
+        }
+        for line in text.lines() {
+            let (before, is_named) =
+                line.split_once(CONFIG).map_or((line, false), |(before, _)| (before, true));
+            let before = before.trim_end();
+            let writes = before.ends_with('>') && !before.ends_with(">>") || before.ends_with("tee");
+            assert!(!(is_named && writes), "{}: writes all of {CONFIG}: {line}", page.display());
+            pages += usize::from(is_named);
+        }
+    }
+    assert!(pages > 5, "only {pages} lines name {CONFIG}: the guard has gone blind");
+}
+
+/// Rows of the threat model that no test can show, each with the reason.
+const UNTESTED: [(&str, &str); 3] = [
+    ("the swap space", "what the kernel writes there is its own choice"),
+    ("the program's own buffers", "the program wipes them, not the library"),
+    ("a debugger on the program, or root", "nothing is defended"),
+];
+
+/// A test names the row that it shows: `/// Threat model, "Section": the row's first cell`.
+#[test]
+fn each_row_of_the_threat_model_has_a_test() {
+    let page = fs::read_to_string(root().join("docs/threat-model.md")).expect("the page");
+    let (mut section, mut rows) = (String::new(), Vec::new());
+    for line in page.lines() {
+        if let Some(heading) = line.strip_prefix("## ") {
+            section = heading.to_owned();
+        } else if let Some(cell) = line.strip_prefix("| ").and_then(|line| line.split(" | ").next()) {
+            rows.push((section.clone(), cell.to_owned()));
+        }
+    }
+    // Each table begins with a row of titles. One section explains the keys.
+    let titles = ["somebody", "policy"];
+    rows.retain(|(section, cell)| {
+        section != "The keys to a key" && !titles.iter().any(|title| cell.starts_with(title))
+    });
+    let (mut shown, mark) = (Vec::new(), "Threat model, \"");
+    for (file, text) in [".rs", ".sh"].iter().flat_map(|ending| files(ending)) {
+        for line in text.lines().filter(|_| !file.ends_with("tests/pages.rs")) {
+            let comment = line.trim_start().trim_start_matches(['/', '#']).trim_start();
+            let Some((section, cell)) = comment.strip_prefix(mark).and_then(|row| row.split_once("\": "))
+            else {
+                continue;
+            };
+            let row = (section.to_owned(), cell.to_owned());
+            assert!(rows.contains(&row), "{}: the threat model has no such row: {row:?}", file.display());
+            shown.push(row);
+        }
+    }
+    let has_reason = |cell: &str| UNTESTED.iter().any(|(untested, _)| *untested == cell);
+    let missing: Vec<_> = rows.iter().filter(|row| !shown.contains(row) && !has_reason(&row.1)).collect();
+    assert!(missing.is_empty(), "no test shows these rows of the threat model: {missing:#?}");
+    assert!(rows.len() > 40, "only {} rows seen: the guard has gone blind", rows.len());
+}
+
+/// The last cell of a row has tests or scripts, or says why there is none.
+#[test]
+fn each_assumption_about_others_has_a_test() {
+    let page = fs::read_to_string(root().join("docs/assumptions.md")).expect("the page");
+    let sources: String = files(".rs").into_iter().map(|(_, text)| text).collect();
+    let rows = page.lines().filter(|line| line.starts_with("| ") && !line.starts_with("| assumption"));
+    let mut named = 0;
+    for row in rows {
+        let tests = row.trim_end_matches(" |").rsplit(" | ").next().expect("a cell");
+        assert!(tests.starts_with('`') || tests.starts_with("none: "), "no test: {row}");
+        for test in tests.split('`').skip(1).step_by(2) {
+            let is_there = root().join(test).is_file() || sources.contains(&format!("fn {test}("));
+            assert!(is_there, "there is no test {test}");
+            named += 1;
+        }
+    }
+    assert!(named > 25, "only {named} tests seen: the guard has gone blind");
+}

@@ -1,0 +1,73 @@
+//! Lists the sockets and queues that the library has open, so that a forked child can close them. Otherwise the child
+//! would keep them open after its parent's end: a connection that etcd or a service must hold, and a queue of events that
+//! nobody reads.
+
+use crate::lock::locked;
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, RawFd};
+use std::sync::{Mutex, MutexGuard};
+
+/// A descriptor, and which file it was when it was opened. A program that closes every descriptor may reuse the number
+/// for one of its own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Descriptor {
+    pub number: RawFd,
+    pub device: u64,
+    pub inode: u64,
+}
+
+static OPEN: Mutex<Vec<Descriptor>> = Mutex::new(Vec::new());
+
+pub fn lock() -> MutexGuard<'static, Vec<Descriptor>> {
+    locked(&OPEN)
+}
+
+/// In a forked child: the descriptors that it inherited and must close.
+pub fn of_parent() -> Vec<Descriptor> {
+    std::mem::take(&mut locked(&OPEN))
+}
+
+/// Keeps a descriptor in the list for as long as it lives. Must be dropped before the descriptor.
+pub struct Entry(Descriptor);
+
+impl Entry {
+    pub fn of(open: &(impl AsFd + AsRawFd)) -> io::Result<Entry> {
+        let found = rustix::fs::fstat(open)?;
+        let entry = Descriptor { number: open.as_raw_fd(), device: found.st_dev, inode: found.st_ino };
+        locked(&OPEN).push(entry);
+        Ok(Entry(entry))
+    }
+
+    /// From now on, a forked child keeps the descriptor open, as long as it runs.
+    pub fn leave_to_children(&self) {
+        locked(&OPEN).retain(|open| *open != self.0);
+    }
+
+    /// Whether the descriptor is still this file. A program that closes every descriptor may have put another one there.
+    pub fn is_still(&self, open: &impl AsFd) -> bool {
+        rustix::fs::fstat(open)
+            .is_ok_and(|found| (found.st_dev, found.st_ino) == (self.0.device, self.0.inode))
+    }
+}
+
+impl Drop for Entry {
+    fn drop(&mut self) {
+        locked(&OPEN).retain(|open| *open != self.0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_open_is_in_the_list() {
+        let socket = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let entry = Entry::of(&socket).unwrap();
+        let is = entry.0;
+        assert_eq!(is.number, socket.as_raw_fd());
+        assert!(locked(&OPEN).contains(&is));
+        drop(entry);
+        assert!(!locked(&OPEN).contains(&is));
+    }
+}

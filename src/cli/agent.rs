@@ -1,0 +1,149 @@
+//! `strongroom agent`: the service that keeps this host's token in step with the other members.
+
+mod metrics;
+
+use crate::Run;
+use crate::context::Context;
+use crate::members::engine;
+use crate::output::{self, Answer, Failure, Outcome};
+use crate::service::metrics::Options;
+use crate::service::{
+    AFTER_NETWORK, STAYS_DOWN, TypedOptions, UnitCommand, WALLS, begin, exec_start, has_privileged_port,
+    hidden_folders, misconfigured, restart_exceptions, seal_credentials, user,
+};
+use std::sync::atomic::{AtomicU8, Ordering};
+use strongroom_base::error::Error;
+use strongroom_replication as sync;
+use tokio::signal::unix::{SignalKind, signal};
+
+/// Keep this host's token in step with the other members, until SIGTERM.
+///
+/// Runs in the foreground, as a service manager wants it, and says when it is ready (sd_notify).
+#[derive(clap::Args)]
+pub struct Agent {
+    #[command(flatten)]
+    typed: TypedOptions,
+    /// Print a unit file for systemd instead. The unit keeps the other options.
+    #[arg(long)]
+    print_unit: bool,
+    /// While another agent does so already, wait until it ends.
+    #[arg(long)]
+    standby: bool,
+    #[command(flatten)]
+    metrics: Options,
+}
+
+impl Run for Agent {
+    fn run(&self, context: &mut Context) -> Outcome {
+        if self.print_unit {
+            return Ok(Answer::text(self.unit(context)?));
+        }
+        let engine = engine(context).map_err(misconfigured)?;
+        let token = context.ready_token()?;
+        let service = Service::default();
+        self.metrics.serve(engine.metrics, metrics::Source { token, numbers: service.numbers.clone() })?;
+        output::log_at_once();
+        sync::run(token, &engine, &service, self.standby).map_err(|error| match error {
+            Error::ActionProhibited if token.was_removed().unwrap_or(false) => {
+                Failure::new("This host was removed from its cluster: it serves on by itself.").next(
+                    "nothing, and take its agent out of service. To be a member again: `strongroom cluster join` into a \
+                     slot without a token.",
+                )
+                .code(STAYS_DOWN)
+            }
+            Error::ActionProhibited => Failure::new("This token is no member of a cluster.")
+                .next("`strongroom cluster init` makes it the first one, `cluster join` one of several.")
+                .code(STAYS_DOWN),
+            Error::CantLock => Failure::new("Another agent keeps this token in step already.")
+                .next("nothing; or stop that one first; or --standby, to take over when it ends."),
+            other => other.into(),
+        })?;
+        Ok(Answer::silence())
+    }
+}
+
+const UNKNOWN: u8 = 0;
+const CONNECTED: u8 = 1;
+const CUT_OFF: u8 = 2;
+const READING: u8 = 3;
+
+/// Reports the agent's state to the service manager. The library itself writes the log lines about it.
+#[derive(Default)]
+struct Service {
+    told: AtomicU8,
+    numbers: metrics::Latest,
+}
+
+impl Service {
+    /// Sends a status line to the service manager, and with the first one that the service is ready. Programs can
+    /// use the token while the agent is cut off or still reads records, so any first state counts as ready.
+    fn tell(&self, now: u8, words: &str) {
+        let mut states = vec![sd_notify::NotifyState::Status(words)];
+        if self.told.swap(now, Ordering::Relaxed) == UNKNOWN {
+            states.push(sd_notify::NotifyState::Ready);
+        }
+        let _ = sd_notify::notify(&states);
+    }
+}
+
+impl sync::Agent for Service {
+    fn changed(&self, connected: bool, why: &str) {
+        match connected {
+            true => self.tell(CONNECTED, "in step with the cluster"),
+            false => self.tell(CUT_OFF, &format!("cut off: {why}")),
+        }
+    }
+
+    fn reading(&self, done: u64, all: u64) {
+        self.tell(READING, &format!("reading what this host missed: {done} of {all} records"));
+    }
+
+    fn numbers(&self, now: &sync::Numbers) {
+        self.numbers.set(*now);
+    }
+
+    fn waits(&self, why: &str) {
+        output::say(&format!("strongroom agent: {why}"));
+        // An agent that waits works as intended: what the service manager starts after it need not wait, too.
+        let states = [sd_notify::NotifyState::Status(why), sd_notify::NotifyState::Ready];
+        let _ = sd_notify::notify(&states);
+    }
+
+    async fn stopped(&self) {
+        let (Ok(mut terminated), Ok(mut interrupted)) =
+            (signal(SignalKind::terminate()), signal(SignalKind::interrupt()))
+        else {
+            // Without handlers the signals end the process by themselves.
+            return std::future::pending().await;
+        };
+        tokio::select! {
+            _ = terminated.recv() => {}
+            _ = interrupted.recv() => {}
+        }
+        let _ = sd_notify::notify(&[sd_notify::NotifyState::Stopping]);
+    }
+}
+
+impl Agent {
+    /// The unit names this host's configuration and slot: a service does not find them by itself.
+    fn unit(&self, context: &mut Context) -> Result<String, Failure> {
+        let slot = context.slot()?;
+        let command = UnitCommand::repeat(context, &["agent"], &self.typed)?;
+        let metrics = self.metrics.address(slot.cluster.as_ref().and_then(|cluster| cluster.metrics))?;
+        let capabilities =
+            if has_privileged_port(&[metrics]) { "AmbientCapabilities=CAP_NET_BIND_SERVICE\n" } else { "" };
+        Ok(format!(
+            "[Unit]\nDescription=Strongroom: keeps this host's token in step with the other members\n\
+             {AFTER_NETWORK}{}\n[Service]\nType=notify\n{}ExecStart={}\n{}Restart=always\nRestartSec=5\n\
+             # A restart does not help after a wrong configuration, or on a host that is no member of a cluster.\n{}\
+             {capabilities}ProtectSystem=full\n{}\
+             RestrictAddressFamilies=AF_UNIX AF_INET AF_INET6\n{WALLS}\n[Install]\nWantedBy=multi-user.target\n",
+            begin(context)?,
+            user(&slot.path)?,
+            exec_start(command.words()),
+            seal_credentials(std::slice::from_ref(&slot)),
+            restart_exceptions(),
+            hidden_folders(context, &command)?,
+        ))
+    }
+}

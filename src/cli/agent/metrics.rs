@@ -1,0 +1,107 @@
+//! The agent's numbers for a monitor.
+
+use crate::service::metrics;
+use parking_lot::Mutex;
+use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
+use prometheus_client::registry::{Registry, Unit};
+use std::sync::Arc;
+use strongroom_replication::{HostStatus, Numbers};
+use strongroom_token::Token;
+use strongroom_token::store::sync_lock::{self, Standing};
+
+/// The numbers that the agent's loop reported last.
+#[derive(Clone, Default)]
+pub struct Latest(Arc<Mutex<Numbers>>);
+
+impl Latest {
+    pub fn set(&self, now: Numbers) {
+        *self.0.lock() = now;
+    }
+
+    fn now(&self) -> Numbers {
+        *self.0.lock()
+    }
+}
+
+/// Where the numbers come from.
+pub struct Source {
+    pub token: &'static Token,
+    pub numbers: Latest,
+}
+
+impl metrics::Source for Source {
+    fn register(&self, registry: &mut Registry) -> Result<(), String> {
+        let here = strongroom_replication::measured(self.token).map_err(|error| error.cause().to_owned())?;
+        let numbers = self.numbers.now();
+        let cluster = registry.sub_registry_with_prefix("cluster");
+        self.gauges(cluster, &numbers, &here);
+        counters(cluster, &numbers);
+        self.members(cluster).map_err(|error| error.cause().to_owned())
+    }
+}
+
+impl Source {
+    fn gauges(&self, cluster: &mut Registry, numbers: &Numbers, here: &HostStatus) {
+        let mut gauge = |name, help, value: i64| cluster.register(name, help, ConstGauge::new(value));
+        gauge("connected", "Whether etcd answers and everything it had is here", numbers.connected.into());
+        gauge(
+            "applied_revision",
+            "The revision of etcd up to which this host has everything",
+            numbers.applied.max(here.revision),
+        );
+        gauge("etcd_revision", "The revision of etcd when it last answered", numbers.engine);
+        gauge("etcd_warnings", "Reasons why etcd will be full", numbers.etcd_warnings as i64);
+        gauge("epoch", "The epoch under whose keys this host writes", here.epoch.into());
+        gauge(
+            "stale_records",
+            "Records that are still to be sealed under this epoch's keys",
+            here.stale as i64,
+        );
+        if let Some(lag) = numbers.lag() {
+            gauge("lag_revisions", "Revisions of records that this host does not have yet", lag);
+        }
+        gauge("outbox_records", "Records that etcd does not have yet", here.pending as i64);
+        gauge("records", "Records in this host's file", here.records as i64);
+        if numbers.contact > 0 {
+            let contact = ConstGauge::new(numbers.contact as i64);
+            let help = "When etcd last answered";
+            cluster.register_with_unit("last_contact_timestamp", help, Unit::Seconds, contact);
+        }
+    }
+
+    /// The other hosts, as the agent's loop sees them.
+    fn members(&self, cluster: &mut Registry) -> strongroom_base::error::Result<()> {
+        let labelled = || Family::<[(&'static str, String); 1], Gauge>::default();
+        let (in_step, differs, heard) = (labelled(), labelled(), labelled());
+        let condition = sync_lock::condition(self.token.path()).unwrap_or_default();
+        for member in self.token.members()? {
+            let id = member.id.to_string();
+            let Some(seen) = condition.members.iter().find(|one| one.id == id) else { continue };
+            let labels = [("peer", member.name)];
+            in_step.get_or_create(&labels).set((seen.standing == Standing::InStep).into());
+            differs.get_or_create(&labels).set((seen.standing == Standing::Differs).into());
+            heard.get_or_create(&labels).set(seen.heard as i64);
+        }
+        cluster.register("peer_in_step", "Whether another host has everything", in_step);
+        cluster.register(
+            "peer_digest_differs",
+            "Whether another host says that it has everything, and holds something else",
+            differs,
+        );
+        let help = "When something new was last heard of another host; 0: never";
+        cluster.register_with_unit("peer_heard_timestamp", help, Unit::Seconds, heard);
+        Ok(())
+    }
+}
+
+fn counters(cluster: &mut Registry, numbers: &Numbers) {
+    let mut counter = |name, help, value| cluster.register(name, help, ConstCounter::new(value));
+    counter("refused_values", "Values in etcd that were not taken", numbers.refused);
+    counter("overruled_changes", "Changes made here that gave way to another host's", numbers.overruled);
+    counter("sent_records", "Records that etcd has from here", numbers.sent);
+    counter("taken_records", "Records of other hosts that are in the file since", numbers.taken);
+    counter("disconnections", "How often etcd was lost", numbers.cut_off);
+    counter("full_readings", "How often everything was read again", numbers.read_again);
+}

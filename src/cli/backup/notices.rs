@@ -1,0 +1,70 @@
+//! The part of a restore's output that names changed keys, dropped objects, locked users and untrusted keys.
+
+use super::restore::MOST_NAMED;
+use crate::output::Answer;
+use serde_json::json;
+use strongroom_token::backup::{Notices, RestoredKey};
+
+pub fn add_fields(answer: Answer, notices: &Notices) -> Answer {
+    let Notices { keys, dropped, locked, untrusted } = notices;
+    let answer = answer.with("keys", json!(keys)).with("dropped", json!(dropped));
+    answer.with("locked", json!(locked)).with("untrusted", json!(untrusted))
+}
+
+pub fn lines(notices: &Notices) -> Vec<String> {
+    let Notices { keys, dropped, locked, untrusted } = notices;
+    // A key that does not work is always named.
+    let (unusable, working): (Vec<_>, Vec<_>) =
+        keys.iter().partition(|key| key.active.is_none() || !key.suspended.is_empty());
+    let mut lines: Vec<_> =
+        unusable.iter().chain(working.iter().take(MOST_NAMED)).map(|key| describe(key)).collect();
+    if working.len() > MOST_NAMED {
+        let more = working.len() - MOST_NAMED;
+        lines.push(format!("{more} more keys have another active version: --json names all."));
+    }
+    if !dropped.is_empty() {
+        lines.push(format!(
+            "Dropped, because the backup does not have them: {}. Only a later backup can bring them back, and decrypt what keys among them encrypted.",
+            list(dropped)
+        ));
+    }
+    for name in locked {
+        lines.push(format!("{name} stays locked. `strongroom user set-password {name}` replaces the backup's password, which may be the stolen one; \
+             `strongroom user unlock {name}` keeps it."));
+    }
+    if !untrusted.is_empty() {
+        lines.push(format!("Trust that an officer withdrew stays withdrawn: {}.", list(untrusted)));
+    }
+    lines
+}
+
+fn list(ids: &[String]) -> String {
+    match ids.split_at_checked(MOST_NAMED) {
+        Some((named, rest @ [_, ..])) => {
+            format!("{} and {} more (--json names all)", named.join(", "), rest.len())
+        }
+        _ => ids.join(", "),
+    }
+}
+
+fn describe(RestoredKey { key, label, active, previous, suspended }: &RestoredKey) -> String {
+    let name = label.as_ref().map_or_else(|| key.clone(), |label| format!("{label:?} ({key})"));
+    let Some(active) = active else {
+        return format!(
+            "Key {name} has no active version: only retired ones are left. Its owner creates one with `strongroom key \
+             rotate KEY.vN`, for the newest of them."
+        );
+    };
+    let previous = previous.as_ref().filter(|previous| *previous != active);
+    let instead = previous.map_or_else(String::new, |previous| format!(", instead of {previous}"));
+    let mut line = format!("Key {name}: version {active} is active{instead}.");
+    if !suspended.is_empty() {
+        line += &format!(
+            " It was rotated with --retire-now after the backup and may be stolen, so this restore suspended {}. Its owner \
+             replaces it with `strongroom key rotate {active} --retire-now`, and then runs `strongroom key resume` on the \
+             new version.",
+            suspended.join(", ")
+        );
+    }
+    line
+}

@@ -1,0 +1,247 @@
+//! `strongroom backup restore`.
+
+use super::notices;
+use super::secrets::With;
+use super::{NOBODY, named, unusable};
+use crate::context::Context;
+use crate::output::{Answer, Failure, Outcome, quoted};
+use crate::progress::Progress;
+use crate::{Run, pem};
+use serde_json::json;
+use std::path::{Path, PathBuf};
+use strongroom_base::error::Error;
+use strongroom_token::Token;
+use strongroom_token::backup::{BackupFile, Cluster, Merged, Restored, ReturnedObject, Terms, What, id_of};
+
+#[derive(clap::Args)]
+pub struct Restore {
+    /// The backup's file, or its name in `backup list`.
+    file: PathBuf,
+    #[command(flatten)]
+    secret: With,
+    /// Only this user, with their keys and what is shared with them.
+    #[arg(long, value_name = "NAME", conflicts_with = "only_key")]
+    only_user: Option<String>,
+    /// Only the key with this CKA_UNIQUE_ID, in all versions that are missing; or any other object.
+    #[arg(long, value_name = "ID")]
+    only_key: Option<String>,
+    /// Only this version of a key, or any other object: its CKA_UNIQUE_ID.
+    #[arg(long, value_name = "ID", conflicts_with_all = ["only_user", "only_key"])]
+    only_version: Option<String>,
+    /// Also replace what is newer.
+    #[arg(long)]
+    force: bool,
+    /// Into the running cluster that this host's token is a member of: what its members lack goes to all of them.
+    /// What is newer there stays, and what was destroyed stays so, unless --only-user or --only-key names it.
+    #[arg(long, conflicts_with = "new_cluster")]
+    merge: bool,
+    /// As a token that is in no cluster: the first of a new one by `cluster init`, with another etcd or prefix.
+    #[arg(long)]
+    new_cluster: bool,
+    /// With --merge: also what no member of this cluster wrote. It may have been destroyed before it was one.
+    #[arg(long, requires = "merge", conflicts_with_all = ["only_user", "only_key", "only_version"])]
+    with_unknown: bool,
+    /// The public key that the log inside must be signed with: a file that `audit key` wrote.
+    #[arg(long, value_name = "FILE")]
+    audit_key: Option<PathBuf>,
+}
+
+impl Run for Restore {
+    fn run(&self, context: &mut Context) -> Outcome {
+        let token = context.token()?;
+        let file = &named(token, &self.file);
+        let id = |id: &String| {
+            let wrong = || Failure::usage(format!("{id} is no id.")).next("give the object's CKA_UNIQUE_ID.");
+            id_of(id).ok_or_else(wrong)
+        };
+        let what = match (&self.only_user, &self.only_key, &self.only_version) {
+            (Some(name), ..) => What::User(name),
+            (_, Some(key), _) => What::Key(id(key)?),
+            (.., Some(version)) => What::Version(id(version)?),
+            (None, None, None) => What::Whole,
+        };
+        let failed = |error| match (error, what) {
+            (Error::UserNotLoggedIn, _) => Failure::from(error),
+            // The reason says what helps: force may not.
+            (Error::ActionProhibited, What::User(_) | What::Key(_) | What::Version(_)) => {
+                Failure::new(format!("{}: nothing was restored, and nothing changed.", file.display()))
+            }
+            _ => unusable(file, error, "nothing was restored, and nothing changed."),
+        };
+        let audit_key = self.audit_key.as_deref().map(pem::read).transpose()?;
+        let cluster = match (self.merge, self.new_cluster) {
+            (true, _) => Cluster::Merge,
+            (_, true) => Cluster::New,
+            _ => Cluster::Unsaid,
+        };
+        let terms = Terms { force: self.force, audit_key, cluster, unknown: self.with_unknown };
+        let header = BackupFile::open(file).map_err(failed)?.header;
+        // Before any password is read: the officer's password of the backup's token would count as a wrong one here.
+        if is_of_another_token(token, &header.token) {
+            return Err(another_token(file, token.path()));
+        }
+        let made = header.made;
+        let secret = self.secret.read()?;
+        let officer = match token.is_made() {
+            true => {
+                token.ready().and_then(|()| token.users().map(drop)).map_err(|_| in_the_way(token.path()))?;
+                Some(context.officer(false)?)
+            }
+            false => None,
+        };
+        let access = officer.as_ref().map_or(NOBODY, |officer| officer.access());
+        let mut progress = Progress::new("bytes");
+        let watch = &mut |done, all| progress.at(done, all);
+        let restored = token.restore_backup(access, file, &secret, what, terms, watch);
+        progress.end();
+        let restored = restored.map_err(failed)?;
+        let named = !restored.new && !matches!(what, What::Whole);
+        Ok(match (named, self.merge) {
+            (true, _) => returned(&restored, what, &made, token.path()),
+            (false, true) => merged(restored),
+            (false, false) => restore_answer(restored, token.path().display()),
+        })
+    }
+}
+
+/// Whether there is a token, and it is not the one with this id. A serial number is the beginning of the id.
+fn is_of_another_token(token: &Token, id: &str) -> bool {
+    token.is_made() && token.info().is_ok_and(|info| !id.replace('-', "").starts_with(&info.serial))
+}
+
+fn another_token(backup: &Path, token: &Path) -> Failure {
+    let (files, aside) = (quoted(token), quoted(&token.with_file_name("previous-token")));
+    Failure::new(format!(
+        "{} is a backup of another token than {}, which is never overwritten; nothing was restored.",
+        backup.display(),
+        token.display()
+    ))
+    .next(format!(
+        "a restore creates the token itself, and needs no `init`. If no program uses the present token, move it aside and run \
+         this command again: `mkdir {aside} && mv {files}* {aside}`. To keep both, restore into another [[slot]]."
+    ))
+}
+
+/// The failure for a present token that cannot be opened, so that no officer can log in to restore over it.
+fn in_the_way(path: &Path) -> Failure {
+    Failure::new(format!("The present token {} cannot be used; nothing was restored.", path.display())).next(format!(
+        "if it is lost, move its files away (`{0}`, `{0}-wal`, `{0}-shm`) and do this again: then nobody has to log in. \
+         `strongroom doctor` may find another way.",
+        path.display()
+    ))
+}
+
+fn restore_answer(restored: Restored, path: impl std::fmt::Display) -> Answer {
+    let Restored { new, users, objects, left_out, notices, .. } = restored;
+    let where_to = if new { format!("a new token, {path}") } else { format!("the token {path}") };
+    let mut sentence = format!("{users} users and {objects} objects are back in {where_to}.");
+    if left_out > 0 {
+        sentence += &format!(
+            "\n{left_out} objects stayed away: others own them by now, or they have other data keys."
+        );
+    }
+    for line in notices::lines(&notices) {
+        sentence += &format!("\n{line}");
+    }
+    sentence += "\nNext: `strongroom verify`; the old passwords are good.";
+    let data = json!({ "new": new, "users": users, "objects": objects, "left_out": left_out });
+    notices::add_fields(Answer::done(sentence, data), &notices)
+}
+
+/// So many objects are named, besides those that nobody else has.
+pub(super) const MOST_NAMED: usize = 20;
+
+/// What one user or one key got back in the present token. It names what may have been taken away since.
+fn returned(restored: &Restored, what: What<'_>, made: &str, path: &Path) -> Answer {
+    let Restored { users, objects, left_out, merged, returned, notices, .. } = restored;
+    let day = made.get(..10).unwrap_or(made);
+    let mut lines = vec![match what {
+        What::User(name) => {
+            format!("{name} and {objects} objects are back in the token {}, as on {day}.", path.display())
+        }
+        _ => format!("{objects} objects are back in the token {}, as on {day}.", path.display()),
+    }];
+    let is_told = |object: &&ReturnedObject| {
+        object.trusted || object.suspended || object.in_place.is_some() || !object.shared_with.is_empty()
+    };
+    let told = returned.objects.iter().filter(is_told);
+    let told: Vec<String> = told.map(described).collect();
+    lines.extend(told.iter().take(MOST_NAMED).cloned());
+    if told.len() > MOST_NAMED {
+        lines.push(format!("… and {} more: --json names all.", told.len() - MOST_NAMED));
+    }
+    if *left_out > 0 {
+        lines.push(format!(
+            "{left_out} objects stayed away: others own them by now, or they have other data keys."
+        ));
+    }
+    lines.extend(notices::lines(notices));
+    if returned.needs_former_password {
+        let owner = returned.objects.first().map_or("", |object| object.owner.as_str());
+        lines.push(format!(
+            "{owner} has other keys by now, and opens them with the password of {day}: `strongroom user former-password \
+             --user {owner}`."
+        ));
+    }
+    if returned.without_reset {
+        lines.push("No officer can reset the password until the user changes it.".to_owned());
+    }
+    if returned.kms_credentials {
+        lines.push(format!(
+            "AWS KMS's credentials are those of {day}, also if they were ended since; later ones are gone. `strongroom kms \
+             rotate-credentials STORE` makes new ones for KMS, and the same with --end-old then ends the others."
+        ));
+    }
+    if merged.pending {
+        lines.push(
+            "The cluster did not confirm it yet: `strongroom cluster status` says when it did.".to_owned(),
+        );
+    }
+    lines.push(match what {
+        What::User(name) => format!("Next: `strongroom verify`; the password of {name} is that of {day}."),
+        _ => "Next: `strongroom verify`.".to_owned(),
+    });
+    let data = json!({
+        "new": false, "users": users, "objects": objects, "left_out": left_out, "as_on": made, "returned": returned,
+        "merged": merged,
+    });
+    notices::add_fields(Answer::done(lines.join("\n"), data), notices)
+}
+
+fn described(object: &ReturnedObject) -> String {
+    let ReturnedObject { id, owner, shared_with, trusted, suspended, in_place } = object;
+    let shared = match shared_with.is_empty() {
+        true => String::new(),
+        false => format!(", and {} may use it again", shared_with.join(", ")),
+    };
+    let trusted = if *trusted { "; an officer trusts it" } else { "" };
+    let suspended = if *suspended { "; it is suspended" } else { "" };
+    let replaced = in_place.as_ref().map_or_else(String::new, |id| format!("; version {id} is in its place"));
+    format!("{id} is {owner}'s{shared}{trusted}{suspended}{replaced}.")
+}
+
+fn merged(restored: Restored) -> Answer {
+    let Restored { users, objects, left_out, merged, .. } = restored;
+    let Merged { same, updated, newer, destroyed, unknown, removed, pending } = merged;
+    let mut sentence = format!("{users} users and {objects} objects are back in the cluster.");
+    let left = [
+        (updated, "records were older there, and are as the backup has them."),
+        (same, "are there as in the backup."),
+        (newer, "are newer there, and stay."),
+        (destroyed, "were destroyed there, and stay so; --only-key or --only-user brings one back."),
+        (unknown, "were written by no member of this cluster and stay out; --with-unknown takes them, too."),
+        (left_out, "stayed away: officers, users whose name another has, or what nobody here could open."),
+        (removed, "that the backup knows to be destroyed are gone here, too."),
+    ];
+    for (count, what) in left.iter().filter(|(count, _)| *count > 0) {
+        sentence += &format!("\n{count} {what}");
+    }
+    sentence += match pending {
+        true => {
+            "\nNot all of it is confirmed by the cluster yet: `strongroom cluster status` says when nothing is pending."
+        }
+        false => "\nNext: `strongroom cluster status`; all members have the same digest soon.",
+    };
+    let data = json!({ "users": users, "objects": objects, "left_out": left_out, "merged": merged });
+    Answer::done(sentence, data)
+}

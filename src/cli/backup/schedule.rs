@@ -1,0 +1,231 @@
+//! `strongroom backup schedule` and `prune`.
+
+use super::secrets::recovery_keys;
+use super::{folder_of, removed};
+use crate::Run;
+use crate::context::Context;
+use crate::output::{Answer, Failure, Outcome};
+use crate::service::{UnitCommand, WALLS, exec_start, folders, seal_credentials, user};
+use serde_json::json;
+use std::fmt::Write;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+use strongroom_base::error::Error;
+use strongroom_token::backup::{DEFAULT_KEEP_DAYS, KEEP_DAYS, Schedule};
+
+const HOUR: Duration = Duration::from_secs(3600);
+const MOST_HOURS: u32 = 31 * 24;
+const UNIT: &str = "strongroom-backup";
+
+#[derive(clap::Args)]
+#[command(args_conflicts_with_subcommands = true)]
+pub struct Scheduling {
+    #[command(subcommand)]
+    command: Option<Subcommand>,
+    /// How often: 1h to 31days, in whole hours.
+    #[arg(long, value_parser = hours, default_value = "24h")]
+    every: u32,
+    /// How long backups are kept, in days.
+    #[arg(long, default_value_t = DEFAULT_KEEP_DAYS, value_parser = days())]
+    keep_days: u32,
+    /// Where they go [default: `backups` beside the token's file].
+    #[arg(long)]
+    folder: Option<PathBuf>,
+    /// A recovery public key; may be given again.
+    #[arg(long, value_name = "PUBLIC KEY", required = true)]
+    recipient: Vec<String>,
+    /// A folder for the systemd units [default: they are shown].
+    #[arg(long, value_name = "FOLDER")]
+    systemd: Option<PathBuf>,
+}
+
+#[derive(clap::Subcommand)]
+enum Subcommand {
+    /// Show the schedule. Needs no login.
+    Show,
+    /// End the schedule.
+    Off,
+}
+
+#[derive(clap::Args)]
+pub struct Prune {
+    /// Remove backups that are older than this, in days.
+    #[arg(long, default_value_t = DEFAULT_KEEP_DAYS, value_parser = days())]
+    keep_days: u32,
+    /// The folder [default: the schedule's, or `backups` beside the token's file].
+    #[arg(long)]
+    folder: Option<PathBuf>,
+}
+
+fn days() -> clap::builder::RangedI64ValueParser<u32> {
+    clap::value_parser!(u32).range(i64::from(*KEEP_DAYS.start())..=i64::from(*KEEP_DAYS.end()))
+}
+
+fn hours(text: &str) -> Result<u32, String> {
+    let wrong = || "how often is 1h to 31days, in whole hours".to_owned();
+    let every = humantime::parse_duration(text).map_err(|_| wrong())?;
+    let hours = u32::try_from(every.as_secs() / HOUR.as_secs()).map_err(|_| wrong())?;
+    let whole = every == HOUR * hours;
+    if whole && (1..=MOST_HOURS).contains(&hours) { Ok(hours) } else { Err(wrong()) }
+}
+
+impl Run for Scheduling {
+    fn run(&self, context: &mut Context) -> Outcome {
+        match self.command {
+            Some(Subcommand::Show) => show(context),
+            Some(Subcommand::Off) => {
+                let officer = context.officer(false)?;
+                context.ready_token()?.set_schedule(officer.access(), None)?;
+                Ok(Answer::done(
+                    format!(
+                        "Nothing is scheduled any more. Stop the timer: `systemctl disable --now {UNIT}.timer`."
+                    ),
+                    json!({ "scheduled": false }),
+                ))
+            }
+            None => self.set(context),
+        }
+    }
+}
+
+fn show(context: &mut Context) -> Outcome {
+    match context.ready_token()?.schedule()? {
+        Some(schedule) => Ok(Answer::record(schedule)),
+        None => Ok(Answer::done("Nothing is scheduled.", json!({ "scheduled": false }))),
+    }
+}
+
+impl Scheduling {
+    fn set(&self, context: &mut Context) -> Outcome {
+        recovery_keys(&self.recipient)?;
+        let officer = context.officer(false)?;
+        let token = context.ready_token()?;
+        let folder = match &self.folder {
+            Some(folder) => folder.clone(),
+            None => token.path().with_file_name("backups"),
+        };
+        // The timer runs in another working directory.
+        let absolute = std::path::absolute(&folder);
+        let folder = absolute.map_err(|e| Failure::new(format!("{}: {e}.", folder.display())))?;
+        let schedule = Schedule {
+            every_hours: self.every,
+            keep_days: self.keep_days,
+            folder,
+            recipients: self.recipient.clone(),
+        };
+        let folders = folders(context, "")?;
+        let command = UnitCommand::without_login(context, &["backup", "create", "--scheduled"])?;
+        let account = user(token.path())? + &seal_credentials(&[context.slot()?]);
+        token.set_schedule(officer.access(), Some(&schedule))?;
+        let start = exec_start(command.words());
+        let name = self.systemd.as_deref().map_or(UNIT.to_owned(), |folder| unit_name(folder, &start));
+        let units = units(&name, self.every, &start, &account, &folders);
+        let mut sentence = format!(
+            "A backup every {} hours into {}, kept {} days. The schedule is kept in the token; a timer has to run it.\n",
+            self.every,
+            schedule.folder.display(),
+            self.keep_days
+        );
+        match &self.systemd {
+            Some(folder) => write_units(folder, &name, &units, &mut sentence)?,
+            None => units.iter().for_each(|(name, text)| {
+                let _ = write!(sentence, "\n# {name}\n{text}");
+            }),
+        }
+        if let Some(line) = crontab(self.every, command.words()) {
+            let _ = write!(sentence, "\n# or in a crontab\n{line}\n");
+        }
+        Ok(Answer::done(sentence, schedule))
+    }
+}
+
+/// The name for a token's units. Those of another token or configuration stay: their timer runs another command.
+fn unit_name(folder: &Path, command: &str) -> String {
+    // The program may have moved, and another --durability does not make it another token.
+    let words = |command: &str| {
+        let (_, words) = command.split_once(' ')?;
+        Some(words.replace("--durability local ", "").replace("--durability quorum ", ""))
+    };
+    let is_free = |name: &String| {
+        let Ok(text) = fs::read_to_string(folder.join(format!("{name}.service"))) else { return true };
+        text.lines().find_map(|line| line.strip_prefix("ExecStart=")).and_then(words) == words(command)
+    };
+    let others = (2..).map(|number| format!("{UNIT}-{number}"));
+    std::iter::once(UNIT.to_owned()).chain(others).find(is_free).unwrap_or_default()
+}
+
+fn units(name: &str, every_hours: u32, command: &str, user: &str, folders: &str) -> [(String, String); 2] {
+    let service = format!(
+        "[Unit]\nDescription=Backup of a Strongroom token\nRequiresMountsFor={folders}\n\n\
+         [Service]\nType=oneshot\n{user}UMask=0077\nNice=10\nIOSchedulingClass=idle\nExecStart={command}\n\
+         RestrictAddressFamilies=AF_UNIX AF_INET AF_INET6\n{WALLS}"
+    );
+    // The calendar counts the hours that a machine sleeps, too. An interval that does not fit into it is counted from the
+    // last backup, without them.
+    let when = match every_hours {
+        ..24 => format!("OnCalendar=*-*-* 00/{every_hours}:00:00"),
+        24..=720 if every_hours.is_multiple_of(24) => {
+            format!("OnCalendar=*-*-01/{} 02:00:00", every_hours / 24)
+        }
+        _ => format!("OnUnitActiveSec={every_hours}h"),
+    };
+    let timer = format!(
+        "[Unit]\nDescription=Backups of a Strongroom token\n\n[Timer]\nOnBootSec=10min\n{when}\n\
+         RandomizedDelaySec=5min\n\n[Install]\nWantedBy=timers.target\n"
+    );
+    [(format!("{name}.service"), service), (format!("{name}.timer"), timer)]
+}
+
+/// The line for a crontab; `None` if cron cannot express the interval.
+fn crontab(every_hours: u32, command: &[String]) -> Option<String> {
+    let command = shlex::try_join(command.iter().map(String::as_str)).ok()?.replace('%', "\\%");
+    match every_hours {
+        1 => Some(format!("0 * * * * {command}")),
+        24 => Some(format!("0 2 * * * {command}")),
+        hours if hours < 24 && 24 % hours == 0 => Some(format!("0 */{hours} * * * {command}")),
+        _ => None,
+    }
+}
+
+fn write_units(
+    folder: &Path,
+    unit: &str,
+    units: &[(String, String)],
+    sentence: &mut String,
+) -> Result<(), Failure> {
+    for (name, text) in units {
+        let path = folder.join(name);
+        fs::write(&path, text).map_err(|e| {
+            Failure::new(format!("{}: {e}; the schedule is set, its timer is not.", path.display()))
+                .next("name a folder you can write, or take the crontab line.")
+        })?;
+        let _ = writeln!(sentence, "{} is written.", path.display());
+    }
+    let _ = writeln!(sentence, "Next: `systemctl daemon-reload && systemctl enable --now {unit}.timer`.");
+    Ok(())
+}
+
+impl Run for Prune {
+    fn run(&self, context: &mut Context) -> Outcome {
+        let officer = context.officer(false)?;
+        let token = context.ready_token()?;
+        let folder = folder_of(token, self.folder.as_deref());
+        let gone = token.prune(officer.access(), &folder, self.keep_days, SystemTime::now());
+        let gone = gone.map_err(|error| match error {
+            Error::UserNotLoggedIn => Failure::from(error),
+            other => Failure::new(format!("{}: not all old backups were removed.", folder.display()))
+                .next(other.remedy()),
+        })?;
+        let names: Vec<_> = gone.iter().map(|path| path.display().to_string()).collect();
+        let sentence = match gone.is_empty() {
+            true => format!(
+                "Nothing is removed: {} has no backup of this token that is older than {} days, or only its last good one.",
+                folder.display(),
+                self.keep_days
+            ),
+            false => removed(&gone),
+        };
+        Ok(Answer::done(sentence, json!({ "removed": names })))
+    }
+}

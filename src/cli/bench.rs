@@ -1,0 +1,198 @@
+//! `strongroom bench`: how many operations this token does in a second on this machine. `ci/bench` compares it with
+//! other tokens.
+
+use crate::Run;
+use crate::context::Context;
+use crate::mechanism::named;
+use crate::output::{Answer, Failure, Outcome};
+use cryptoki_sys::*;
+use serde::Serialize;
+use std::num::NonZeroUsize;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+use strongroom_base::error::Result;
+use strongroom_crypto::{Curve, Edwards};
+use strongroom_model::Purpose;
+use strongroom_model::mechanism::Params;
+use strongroom_model::object::{Template, Value};
+use strongroom_model::token::Handle;
+use strongroom_token::session::{Library, Output};
+
+/// How many keys are stored on the token to measure its disk.
+const STORED: usize = 20;
+
+#[derive(clap::Args)]
+pub struct Bench {
+    /// How many threads work at once [default: one for each processor].
+    #[arg(long, value_name = "NUMBER")]
+    threads: Option<NonZeroUsize>,
+    /// How long each figure is measured.
+    #[arg(long, value_name = "SECONDS", default_value_t = 0.5)]
+    seconds: f32,
+}
+
+#[derive(Serialize)]
+struct Row {
+    work: &'static str,
+    per_second: u64,
+    by_all_threads: Option<u64>,
+}
+
+/// One kind of operation to measure, called the way programs call it.
+struct Task {
+    work: &'static str,
+    /// The mechanism that makes the key, and the key's attributes; `None` for a digest, which has no key.
+    makes: Option<(&'static str, Template)>,
+    purpose: Purpose,
+    mechanism: &'static str,
+    size: usize,
+}
+
+fn tasks() -> Vec<Task> {
+    let sign = |work, makes, kind, mechanism| Task {
+        work,
+        makes: Some((makes, vec![kind])),
+        purpose: Purpose::Sign,
+        mechanism,
+        size: 32,
+    };
+    let rsa = |bits| (CKA_MODULUS_BITS, Value::Ulong(bits));
+    let curve = |oid: &[u8]| (CKA_EC_PARAMS, Value::Bytes(oid.to_vec()));
+    let (p256, p384) = (curve(Curve::P256.oid_der()), curve(Curve::P384.oid_der()));
+    let set = (CKA_PARAMETER_SET, Value::Ulong(CKP_ML_DSA_65));
+    let length = vec![(CKA_VALUE_LEN, Value::Ulong(32))];
+    let aes = |work, size| Task {
+        work,
+        makes: Some(("aes-key-gen", length.clone())),
+        purpose: Purpose::Encrypt,
+        mechanism: "aes-gcm",
+        size,
+    };
+    vec![
+        sign("RSA-2048 sign", "rsa-pkcs-key-pair-gen", rsa(2048), "sha256-rsa-pkcs"),
+        sign("RSA-4096 sign", "rsa-pkcs-key-pair-gen", rsa(4096), "sha256-rsa-pkcs"),
+        sign("P-256 sign", "ec-key-pair-gen", p256, "ecdsa-sha256"),
+        sign("P-384 sign", "ec-key-pair-gen", p384, "ecdsa-sha384"),
+        sign("Ed25519 sign", "ec-edwards-key-pair-gen", curve(Edwards::Ed25519.oid_der()), "eddsa"),
+        sign("ML-DSA-65 sign", "ml-dsa-key-pair-gen", set, "ml-dsa"),
+        aes("AES-256-GCM 1 KiB", 1 << 10),
+        aes("AES-256-GCM 16 KiB", 16 << 10),
+        Task {
+            work: "SHA-256 1 KiB",
+            makes: None,
+            purpose: Purpose::Digest,
+            mechanism: "sha256",
+            size: 1 << 10,
+        },
+    ]
+}
+
+impl Task {
+    /// Makes a session key that signs or encrypts.
+    fn key(&self, library: &Library, session: u64) -> std::result::Result<Option<Handle>, Failure> {
+        let Some((makes, kind)) = &self.makes else { return Ok(None) };
+        let with = |more: &[(u64, Value)]| [&kind[..], more].concat();
+        let (makes, used) =
+            (named(makes)?, [(CKA_SIGN, Value::Bool(true)), (CKA_PRIVATE, Value::Bool(true))]);
+        let made = match self.purpose {
+            Purpose::Sign => {
+                library.generate_key_pair(session, makes, Params::None, with(&[]), used.to_vec())?.1
+            }
+            _ => library.generate_key(
+                session,
+                makes,
+                Params::None,
+                with(&[(CKA_ENCRYPT, Value::Bool(true))]),
+            )?,
+        };
+        Ok(Some(made))
+    }
+
+    /// Repeats the operation until `stop` is set, and counts.
+    fn repeat(&self, library: &Library, session: u64, key: Option<Handle>, stop: &AtomicBool) -> Result<u64> {
+        let mechanism = named(self.mechanism).map_err(|_| strongroom_base::error::Error::MechanismInvalid)?;
+        let (data, mut out, mut count) = (vec![5; self.size], vec![0; self.size + 4096], 0u64);
+        while !stop.load(Ordering::Relaxed) {
+            let mut params = match self.purpose {
+                Purpose::Encrypt => {
+                    let iv = [&session.to_le_bytes()[..4], &count.to_le_bytes()].concat();
+                    Params::Gcm { iv: (&iv[..]).into(), aad: Vec::new(), tag_bits: 128 }
+                }
+                _ => Params::None,
+            };
+            library.start(session, self.purpose, mechanism, &mut params, key)?;
+            let mut output = Output { buffer: Some(&mut out), length: 0 };
+            library.one_shot(session, self.purpose, &data, &mut output)?;
+            count += 1;
+        }
+        Ok(count)
+    }
+
+    /// Operations per second of all these sessions together.
+    fn rate(
+        &self,
+        library: &Library,
+        sessions: &[u64],
+        key: Option<Handle>,
+        length: Duration,
+    ) -> Result<u64> {
+        let (stop, begun) = (AtomicBool::new(false), Instant::now());
+        let counts: Result<Vec<u64>> = std::thread::scope(|scope| {
+            let work = |session: &u64| {
+                let (session, stop) = (*session, &stop);
+                scope.spawn(move || self.repeat(library, session, key, stop))
+            };
+            let threads: Vec<_> = sessions.iter().map(work).collect();
+            std::thread::sleep(length);
+            stop.store(true, Ordering::Relaxed);
+            let ended = threads.into_iter().map(|thread| thread.join());
+            ended.map(|count| count.unwrap_or(Err(strongroom_base::error::Error::GeneralError))).collect()
+        });
+        Ok((counts?.iter().sum::<u64>() as f64 / begun.elapsed().as_secs_f64()) as u64)
+    }
+}
+
+/// How many AES keys are stored in a second; each is on disk when its call returns. They are destroyed afterwards.
+fn stored(library: &Library, session: u64) -> std::result::Result<Row, Failure> {
+    let template = vec![
+        (CKA_VALUE_LEN, Value::Ulong(32)),
+        (CKA_TOKEN, Value::Bool(true)),
+        (CKA_LABEL, Value::Bytes(b"strongroom bench".to_vec())),
+    ];
+    let (begun, makes) = (Instant::now(), named("aes-key-gen")?);
+    let made: Result<Vec<Handle>> =
+        (0..STORED).map(|_| library.generate_key(session, makes, Params::None, template.clone())).collect();
+    let spent = begun.elapsed();
+    for key in made? {
+        library.destroy_object(session, key)?;
+    }
+    let per_second = (STORED as f64 / spent.as_secs_f64()) as u64;
+    Ok(Row { work: "new AES key on the token", per_second, by_all_threads: None })
+}
+
+impl Run for Bench {
+    fn run(&self, context: &mut Context) -> Outcome {
+        let length = Duration::try_from_secs_f32(self.seconds)
+            .map_err(|_| Failure::usage("--seconds is a number of seconds."))?;
+        let threads = self.threads.or(std::thread::available_parallelism().ok()).map_or(1, NonZeroUsize::get);
+        let own = context.crypto_user()?.session;
+        let (slot, library) = (context.slot_id(), context.library()?);
+        let mut sessions = vec![own];
+        for _ in 1..threads {
+            sessions.push(library.open_session(slot, true)?);
+        }
+        let mut rows = Vec::new();
+        for task in tasks() {
+            let key = task.key(library, own)?;
+            let per_second = task.rate(library, &sessions[..1], key, length)?;
+            let all = (threads > 1).then(|| task.rate(library, &sessions, key, length)).transpose()?;
+            rows.push(Row { work: task.work, per_second, by_all_threads: all });
+            key.map_or(Ok(()), |key| library.destroy_object(own, key))?;
+        }
+        rows.push(stored(library, own)?);
+        for session in &sessions[1..] {
+            library.close_session(*session)?;
+        }
+        Ok(Answer::rows("rates", rows))
+    }
+}

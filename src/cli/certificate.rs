@@ -1,0 +1,207 @@
+//! `strongroom certificate`: X.509 certificates beside the keys. Every user sees them. `key import` imports the
+//! certificates that come with keys.
+
+mod algorithm;
+pub mod expiry;
+mod file;
+mod lookup;
+mod made;
+pub mod names;
+mod request;
+mod show;
+pub mod sign;
+pub mod signer;
+pub mod validity;
+mod verify;
+
+use crate::context::Context;
+use crate::key::import;
+use crate::key::import::place::Placing;
+use crate::key::import::read::{self, KeyPassword, Kind};
+use crate::output::{Answer, Failure, Outcome, moment};
+use crate::{Run, ask, pem};
+use cryptoki_sys::*;
+use serde::Serialize;
+use serde_json::json;
+use std::path::PathBuf;
+use std::time::SystemTime;
+use strongroom_base::error::Error;
+use strongroom_base::format::hex;
+use strongroom_client::admin::Session;
+use strongroom_model::object::Value;
+use strongroom_model::token::Handle;
+use x509_parser::certificate::X509Certificate;
+use x509_parser::parse_x509_certificate;
+
+#[derive(clap::Subcommand)]
+pub enum Command {
+    /// Import certificates of PEM or DER files; one that belongs to a key of the token gets its CKA_ID.
+    #[command(override_usage = "strongroom certificate import <FILE>... [OPTIONS]")]
+    Import {
+        /// Files, or folders with files called .pem, .crt, .cer or .der.
+        #[arg(required = true)]
+        files: Vec<PathBuf>,
+        #[command(flatten)]
+        password: KeyPassword,
+        #[command(flatten)]
+        placing: Placing,
+    },
+    /// List the certificates. Private ones only for those who log in: --user NAME.
+    List,
+    /// Show what a certificate or a request says: whose it is, for which names, until when, and what it allows.
+    Show {
+        /// A file, or the label or id of a certificate in the token, or of its key.
+        certificate: String,
+    },
+    /// Write a certificate as PEM.
+    Export {
+        /// The label or id of the certificate, or of its key.
+        certificate: String,
+        /// Append the certificates of its issuers that the token has, up to and including the root.
+        #[arg(long)]
+        chain: bool,
+        #[command(flatten)]
+        out: file::Destination,
+    },
+    /// Make a request (PKCS#10) that a CA answers with a certificate.
+    #[command(override_usage = "strongroom certificate request <KEY> [OPTIONS]")]
+    Request(made::Holder),
+    /// Make a certificate that its own key signs, such as a CA's.
+    #[command(override_usage = "strongroom certificate self-sign <KEY> [OPTIONS]")]
+    SelfSign {
+        #[command(flatten)]
+        holder: made::Holder,
+        /// How many days it is valid.
+        #[arg(long, default_value_t = 365, value_parser = clap::value_parser!(u64).range(1..=36500))]
+        days: u64,
+        /// Make it a CA's certificate: its key may sign others.
+        #[arg(long)]
+        ca: bool,
+    },
+    /// Answer a request with a certificate, as a CA whose key is in the token.
+    ///
+    /// Names are taken from the request, and nothing else that it asks for. Look at them first: `strongroom certificate
+    /// show REQUEST`. The CA's certificate has to be in the token, or in the file of --ca-certificate.
+    #[command(override_usage = "strongroom certificate sign <KEY> <REQUEST> [OPTIONS]")]
+    Sign(sign::Sign),
+    /// Delete a certificate. Only who imported it or an officer can.
+    Delete {
+        /// The certificate's label or its id.
+        certificate: String,
+    },
+}
+
+#[derive(Clone, Serialize)]
+struct Row {
+    label: String,
+    subject: String,
+    issuer: String,
+    not_after: String,
+    state: String,
+    key_id: String,
+    id: String,
+}
+
+/// An attribute's bytes. Empty if the object has none.
+pub fn bytes(session: &Session, certificate: Handle, kind: u64) -> Result<Vec<u8>, Failure> {
+    match session.attributes(certificate, [kind])?.first() {
+        Some(Ok(value)) => Ok(value.bytes().unwrap_or_default().to_vec()),
+        _ => Ok(Vec::new()),
+    }
+}
+
+/// The day on which a certificate ends.
+pub fn last_day(certificate: &X509Certificate<'_>) -> String {
+    let end = certificate.validity().not_after.timestamp().try_into().unwrap_or_default();
+    moment(end).chars().take(10).collect()
+}
+
+/// A certificate's row for programs, and the one for people, whose state also says how much time is left.
+fn rows(session: &Session, certificate: Handle) -> Result<(Row, Row), Failure> {
+    let text =
+        |kind| bytes(session, certificate, kind).map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+    let value = bytes(session, certificate, CKA_VALUE)?;
+    let parsed = parse_x509_certificate(&value).ok().map(|(_, certificate)| certificate);
+    let key_id = bytes(session, certificate, CKA_ID)?;
+    let now = SystemTime::now();
+    let row = Row {
+        label: text(CKA_LABEL)?,
+        subject: parsed.as_ref().map(|parsed| names::rfc4514(parsed.subject().as_raw())).unwrap_or_default(),
+        issuer: parsed.as_ref().map(|parsed| names::rfc4514(parsed.issuer().as_raw())).unwrap_or_default(),
+        not_after: parsed.as_ref().map(last_day).unwrap_or_default(),
+        state: parsed.as_ref().map(|parsed| validity::state(parsed, now)).unwrap_or_default().into(),
+        key_id: hex(&key_id),
+        id: text(CKA_UNIQUE_ID)?,
+    };
+    let state = match expiry::Lifetime::of_certificate(&value).filter(|time| time.is_ending(now)) {
+        Some(time) if row.state == validity::EXPIRES_SOON => {
+            format!("{}, {}", row.state, time.relative_end(now))
+        }
+        Some(time) => format!("{}, expires {}", row.state, time.relative_end(now)),
+        None => row.state.clone(),
+    };
+    Ok((row.clone(), Row { state, ..row }))
+}
+
+impl Run for Command {
+    fn run(&self, context: &mut Context) -> Outcome {
+        if let Command::Import { files, password, placing } = self {
+            let mut passwords = password.reader();
+            return import::files(context, files, &["pem", "crt", "cer", "der"], placing, |path| {
+                let items = read::keys(path, &mut passwords)?;
+                match items.iter().all(|item| matches!(item.kind, Kind::Certificate(_))) {
+                    true => Ok(items),
+                    false => Err(read::damaged(path, "there are keys in it")
+                        .next("`strongroom key import pem` takes keys with their certificates.")),
+                }
+            });
+        }
+        match self {
+            Command::Request(holder) => return made::request(context, holder),
+            Command::SelfSign { holder, days, ca } => return made::self_sign(context, holder, *days, *ca),
+            Command::Sign(order) => return sign::sign(context, order),
+            Command::Show { certificate } => return show::show(context, certificate),
+            _ => {}
+        }
+        match self {
+            Command::Import { .. }
+            | Command::Request(_)
+            | Command::SelfSign { .. }
+            | Command::Sign(_)
+            | Command::Show { .. } => Err(Error::GeneralError.into()),
+            Command::List => {
+                let all = [(CKA_CLASS, Value::Ulong(CKO_CERTIFICATE))];
+                let (session, found) = context.find(|session| Ok(session.find(all.clone())?))?;
+                let both = found.into_iter().map(|found| rows(&session, found));
+                let mut both = both.collect::<Result<Vec<_>, _>>()?;
+                both.sort_by(|(one, _), (other, _)| (&one.label, &one.id).cmp(&(&other.label, &other.id)));
+                let (for_programs, for_people): (Vec<_>, Vec<_>) = both.into_iter().unzip();
+                Ok(Answer::rows_for_people("certificates", for_programs, for_people))
+            }
+            Command::Export { certificate, chain, out } => {
+                let (session, found) =
+                    context.find(|session| lookup::by_name_or_key(session, certificate))?;
+                let value = bytes(&session, found, CKA_VALUE)?;
+                let all = if *chain { lookup::chain(&session, value)? } else { vec![value] };
+                let text: String = all.into_iter().map(|der| pem::encode("CERTIFICATE", der)).collect();
+                out.write("certificate", &text, json!({ "certificate": certificate, "pem": text }))
+            }
+            Command::Delete { certificate } => {
+                let session = context.log_in(None)?.session;
+                let found = lookup::by_name(&session, certificate)?;
+                if ask::is_somebody_there()
+                    && ask::answer(format!("Delete the certificate {certificate}? [yes/no] ")) != "yes"
+                {
+                    return Err(Failure::new("Nothing was deleted."));
+                }
+                session.destroy([found]).map_err(|error| match error {
+                    Error::ActionProhibited => {
+                        Failure::new("Only who brought it or an officer may delete it.")
+                    }
+                    other => other.into(),
+                })?;
+                Ok(Answer::done(format!("{certificate} is deleted."), json!({ "certificate": certificate })))
+            }
+        }
+    }
+}

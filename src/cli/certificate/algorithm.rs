@@ -1,0 +1,80 @@
+//! How a certificate names the way in which it is signed: its AlgorithmIdentifier.
+
+use crate::crypto::usual::Usage;
+use der::asn1::{Any, Null};
+use der::oid::ObjectIdentifier;
+use der::oid::db::rfc5912::*;
+use der::{Decode, Sequence};
+use strongroom_crypto::Hash;
+use strongroom_crypto::pkcs8::{self, PublicKey};
+use strongroom_model::mechanism::Shape;
+use x509_cert::spki::{AlgorithmIdentifierOwned, SubjectPublicKeyInfoOwned};
+
+/// RSASSA-PSS-params (RFC 4055 §3.1).
+#[derive(Sequence)]
+struct PssParameters {
+    #[asn1(context_specific = "0")]
+    hash: AlgorithmIdentifierOwned,
+    #[asn1(context_specific = "1")]
+    mask: AlgorithmIdentifierOwned,
+    #[asn1(context_specific = "2")]
+    salt_length: u8,
+}
+
+fn pss(hash: Hash) -> Option<AlgorithmIdentifierOwned> {
+    // SHA-2 is what CAs take. The hash's own identifier is in the prefix: SEQUENCE { identifier, OCTET STRING }.
+    rsa(hash)?;
+    let identifier = AlgorithmIdentifierOwned::from_der(hash.digest_info_prefix().get(2..17)?).ok()?;
+    let mask =
+        AlgorithmIdentifierOwned { oid: ID_MGF_1, parameters: Some(Any::encode_from(&identifier).ok()?) };
+    let parameters = PssParameters { hash: identifier, mask, salt_length: hash.length() as u8 };
+    let parameters = Some(Any::encode_from(&parameters).ok()?);
+    Some(AlgorithmIdentifierOwned { oid: ID_RSASSA_PSS, parameters })
+}
+
+fn rsa(hash: Hash) -> Option<ObjectIdentifier> {
+    Some(match hash {
+        Hash::Sha224 => SHA_224_WITH_RSA_ENCRYPTION,
+        Hash::Sha256 => SHA_256_WITH_RSA_ENCRYPTION,
+        Hash::Sha384 => SHA_384_WITH_RSA_ENCRYPTION,
+        Hash::Sha512 => SHA_512_WITH_RSA_ENCRYPTION,
+        _ => return None,
+    })
+}
+
+fn ecdsa(hash: Hash) -> Option<ObjectIdentifier> {
+    Some(match hash {
+        Hash::Sha224 => ECDSA_WITH_SHA_224,
+        Hash::Sha256 => ECDSA_WITH_SHA_256,
+        Hash::Sha384 => ECDSA_WITH_SHA_384,
+        Hash::Sha512 => ECDSA_WITH_SHA_512,
+        _ => return None,
+    })
+}
+
+/// Whether keys with this SubjectPublicKeyInfo sign at all.
+pub fn signs(info: &[u8]) -> bool {
+    use PublicKey::*;
+    matches!(pkcs8::decode_public(info), Some(Rsa(_) | Ec(..) | Edwards(..) | MlDsa(..) | SlhDsa(..)))
+}
+
+/// The identifier for signatures by a key with this SubjectPublicKeyInfo. `None`: certificates have no such signatures.
+pub fn identifier(usage: &Usage, info: &[u8]) -> Option<AlgorithmIdentifierOwned> {
+    let hash = usage.signed_hash();
+    let plain = |oid| Some(AlgorithmIdentifierOwned { oid, parameters: None });
+    match pkcs8::decode_public(info)? {
+        PublicKey::Rsa(_) if usage.mechanism.params == Shape::Pss => pss(hash?),
+        PublicKey::Rsa(_) => {
+            Some(AlgorithmIdentifierOwned { oid: rsa(hash?)?, parameters: Some(Null.into()) })
+        }
+        PublicKey::Ec(..) => plain(ecdsa(hash?)?),
+        // One identifier stands for both the key and its signatures (RFC 8410, RFC 9881, RFC 9909). The mechanisms that sign
+        // a hash have others.
+        PublicKey::Edwards(..) | PublicKey::MlDsa(..) | PublicKey::SlhDsa(..)
+            if !usage.mechanism.name.contains("_HASH_") =>
+        {
+            plain(SubjectPublicKeyInfoOwned::from_der(info).ok()?.algorithm.oid)
+        }
+        _ => None,
+    }
+}

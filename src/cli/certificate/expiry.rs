@@ -1,0 +1,211 @@
+//! When certificates, keys and enrolments expire: the data behind `expiring`, `doctor` and `certificate list`.
+
+use super::file;
+use super::names::{common_name, rfc4514};
+use super::validity::{EXPIRED, EXPIRES_SOON, SOON_SECONDS};
+use crate::output::{Failure, moment};
+use crate::pem;
+use cryptoki_sys::*;
+use der::Decode;
+use serde::Serialize;
+use std::collections::HashMap;
+use std::time::{SystemTime, UNIX_EPOCH};
+use strongroom_base::error::Error;
+use strongroom_client::admin::Session;
+use strongroom_model::config::RemoteSlot;
+use strongroom_model::object::Value;
+use strongroom_model::object::attribute::AttributeType;
+use strongroom_model::object::certificate::validity;
+use x509_cert::Certificate;
+
+const MINUTE: u64 = 60;
+const HOUR: u64 = 60 * MINUTE;
+const DAY: u64 = 24 * HOUR;
+
+/// People are warned at least this long before the end, however short the lifetime is.
+const MIN_WARNING_SECONDS: u64 = 7 * DAY;
+
+/// How many names a warning lists.
+const MAX_NAMES: usize = 10;
+
+pub const RENEW_CERTIFICATE: &str = "Renew those in use (`strongroom certificate request KEY`), and delete expired ones \
+    (`strongroom certificate delete`): programs may find them first.";
+pub const RENEW_CLIENT: &str = "On a host, invite the machine again under a new name (`strongroom serve enroll`), and run \
+    the line on the client. Then revoke the old name (`strongroom serve revoke`).";
+
+/// In seconds since 1970. `start` is 0 if it is unknown.
+#[derive(Clone, Copy)]
+pub struct Lifetime {
+    start: u64,
+    pub end: u64,
+}
+
+pub fn unix_seconds(time: SystemTime) -> u64 {
+    time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
+}
+
+/// Parses YYYYMMDDHHMMSS. Times before 1970 count as 1970.
+fn parse_time(digits: &[u8]) -> Option<u64> {
+    let text = std::str::from_utf8(digits.get(..14)?).ok().filter(|text| text.is_ascii())?;
+    let [year, month, day, hour, minute, second] =
+        [0..4, 4..6, 6..8, 8..10, 10..12, 12..14].map(|at| &text[at]);
+    let time = humantime::parse_rfc3339(&format!("{year}-{month}-{day}T{hour}:{minute}:{second}Z"));
+    time.ok().map(unix_seconds).or((year < "1970").then_some(0))
+}
+
+impl Lifetime {
+    pub fn of_certificate(der: &[u8]) -> Option<Lifetime> {
+        let [start, end] = validity(der)?;
+        Some(Lifetime { start: parse_time(&start)?, end: parse_time(&end)? })
+    }
+
+    /// Up to and including the last day of a key, which is a CK_DATE in UTC.
+    pub fn until_day(day: &[u8; 8]) -> Option<Lifetime> {
+        Some(Lifetime { start: 0, end: parse_time(&[&day[..], b"235959"].concat())? })
+    }
+
+    pub fn has_ended(self, now: SystemTime) -> bool {
+        self.end < unix_seconds(now)
+    }
+
+    fn is_current(self, now: SystemTime) -> bool {
+        (self.start..=self.end).contains(&unix_seconds(now))
+    }
+
+    /// Whether it is in its last third, but at most 30 days and at least 7 days from its end.
+    pub fn is_ending(self, now: SystemTime) -> bool {
+        let warning =
+            (self.end.saturating_sub(self.start) / 3).clamp(MIN_WARNING_SECONDS, SOON_SECONDS.unsigned_abs());
+        self.is_current(now) && self.end - unix_seconds(now) < warning
+    }
+
+    /// `in 3 days`, or `5 hours ago`.
+    pub fn relative_end(self, now: SystemTime) -> String {
+        let distance = self.end.abs_diff(unix_seconds(now));
+        let units = [(DAY, "day"), (HOUR, "hour")];
+        let (unit, name) =
+            units.into_iter().find(|(unit, _)| distance >= *unit).unwrap_or((MINUTE, "minute"));
+        let count = ((distance + unit / 2) / unit).max(1);
+        let span = format!("{count} {name}{}", if count == 1 { "" } else { "s" });
+        if self.has_ended(now) { format!("{span} ago") } else { format!("in {span}") }
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Kind {
+    Certificate,
+    Key,
+    /// A client that is enrolled at this host.
+    Client,
+    Invitation,
+    /// This machine's own enrolment as a client.
+    Enrolment,
+}
+
+/// Something that has an end date.
+pub struct Item {
+    pub kind: Kind,
+    pub name: String,
+    /// CKA_UNIQUE_ID; empty for clients.
+    pub id: String,
+    pub lifetime: Lifetime,
+    /// It has a successor, so its end needs no action.
+    pub is_replaced: bool,
+}
+
+/// The attributes that [`certificates`] needs.
+pub const CERTIFICATE_ATTRIBUTES: [AttributeType; 5] =
+    [CKA_LABEL, CKA_UNIQUE_ID, CKA_VALUE, CKA_SUBJECT, CKA_PUBLIC_KEY_INFO];
+
+/// The bytes of one attribute in a row of a listing; empty if the object has none.
+pub fn field(row: &[Result<Value, Error>], at: usize) -> &[u8] {
+    row.get(at).and_then(|value| value.as_ref().ok()?.bytes()).unwrap_or_default()
+}
+
+/// The certificates in rows of [`CERTIFICATE_ATTRIBUTES`]. One is replaced if its key is among `retired_keys`
+/// (SubjectPublicKeyInfo), or if a valid certificate with the same key and subject ends later.
+pub fn certificates(
+    rows: &[Vec<Result<Value, Error>>],
+    retired_keys: &[Vec<u8>],
+    now: SystemTime,
+) -> Vec<Item> {
+    let dated = rows.iter().filter_map(|row| {
+        Some((row, (rfc4514(field(row, 3)), field(row, 4)), Lifetime::of_certificate(field(row, 2))?))
+    });
+    let dated: Vec<_> = dated.collect();
+    let mut latest_end = HashMap::new();
+    for (_, identity, lifetime) in dated.iter().filter(|(.., lifetime)| lifetime.is_current(now)) {
+        let end = latest_end.entry(identity).or_insert(0);
+        *end = lifetime.end.max(*end);
+    }
+    let items = dated.iter().map(|(row, identity @ (subject, key), lifetime)| {
+        let [label, id] = [0, 1].map(|at| String::from_utf8_lossy(field(row, at)).into_owned());
+        let is_renewed = latest_end.get(identity).is_some_and(|end| *end > lifetime.end);
+        let is_replaced = is_renewed || retired_keys.iter().any(|retired| retired == key);
+        let name = if label.is_empty() { subject.clone() } else { label };
+        Item { kind: Kind::Certificate, name, id, lifetime: *lifetime, is_replaced }
+    });
+    items.collect()
+}
+
+/// [`certificates`] that a session sees.
+pub fn list_certificates(
+    session: &Session,
+    retired_keys: &[Vec<u8>],
+    now: SystemTime,
+) -> Result<Vec<Item>, Error> {
+    let template = [(CKA_CLASS, Value::Ulong(CKO_CERTIFICATE))];
+    Ok(certificates(&session.list(template, CERTIFICATE_ATTRIBUTES, usize::MAX)?.0, retired_keys, now))
+}
+
+/// The token's invitations, and its clients that were enrolled for a limited time.
+#[cfg(unix)]
+pub fn clients(token: &strongroom_token::Token) -> Result<Vec<Item>, Error> {
+    let items = token.clients()?.into_iter().filter_map(|client| {
+        let kind = if client.invited_until.is_some() { Kind::Invitation } else { Kind::Client };
+        let lifetime = Lifetime { start: 0, end: client.invited_until.or(client.valid_until)? };
+        Some(Item { kind, name: client.name, id: String::new(), lifetime, is_replaced: false })
+    });
+    Ok(items.collect())
+}
+
+/// This machine's enrolment for a slot, by the certificate in its identity file. `None`: it has none, or that never expires.
+pub fn enrolment(slot: &RemoteSlot) -> Result<Option<Item>, Failure> {
+    let Some(path) = &slot.identity else { return Ok(None) };
+    let der = pem::der_of(path, "CERTIFICATE")?;
+    let certificate =
+        Certificate::from_der(&der).map_err(|_| file::malformed(path, file::Kind::Certificate))?;
+    let content = certificate.tbs_certificate();
+    let end = content.validity().not_after;
+    Ok((end != x509_cert::time::Time::INFINITY).then(|| Item {
+        kind: Kind::Enrolment,
+        name: common_name(content.subject()).unwrap_or_default(),
+        id: String::new(),
+        lifetime: Lifetime { start: 0, end: end.to_unix_duration().as_secs() },
+        is_replaced: false,
+    }))
+}
+
+/// Names the items that have expired or soon will, for `doctor`. `None` if there are none.
+pub fn warning(items: &[Item], now: SystemTime) -> Option<String> {
+    let group = |state: &str, applies: fn(Lifetime, SystemTime) -> bool| {
+        let names =
+            items.iter().filter(|item| applies(item.lifetime, now)).map(|Item { name, lifetime, .. }| {
+                format!("{name} ({:.10}, {})", moment(lifetime.end), lifetime.relative_end(now))
+            });
+        let names = abridged(names.collect());
+        (!names.is_empty()).then(|| format!("{state}: {names}"))
+    };
+    let groups = [group(EXPIRED, Lifetime::has_ended), group(EXPIRES_SOON, Lifetime::is_ending)];
+    Some(groups.into_iter().flatten().collect::<Vec<_>>().join("; ")).filter(|text| !text.is_empty())
+}
+
+/// Sorted names for a finding; those beyond [`MAX_NAMES`] are counted.
+pub fn abridged(mut names: Vec<String>) -> String {
+    let more = names.len().saturating_sub(MAX_NAMES);
+    names.sort();
+    names.truncate(MAX_NAMES);
+    names.extend((more > 0).then(|| format!("{more} more")));
+    names.join(", ")
+}

@@ -1,0 +1,159 @@
+//! The files of the certificate commands: reads certificates and requests, and writes the result of `--out`.
+
+use crate::draft::{Contents, Draft, unwritable};
+use crate::key::written;
+use crate::output::{Answer, Failure, Outcome};
+use crate::pem;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use der::{Decode, Header, Reader as _, SliceReader};
+use serde_json::{Value as Json, json};
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use strongroom_crypto::der::{INTEGER, Reader, SEQUENCE};
+use strongroom_model::config;
+use strongroom_model::object::certificate::validity;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Kind {
+    Certificate,
+    Request,
+}
+
+impl Kind {
+    fn noun(self) -> &'static str {
+        match self {
+            Kind::Certificate => "certificate",
+            Kind::Request => "certificate request (PKCS#10)",
+        }
+    }
+
+    /// PEM labels have older forms with a prefix, such as `NEW CERTIFICATE REQUEST` (RFC 7468 §5.1, §7).
+    fn of_label(label: &str) -> Option<Kind> {
+        let kinds = [("CERTIFICATE", Kind::Certificate), ("CERTIFICATE REQUEST", Kind::Request)];
+        kinds.into_iter().find(|(end, _)| label.ends_with(end)).map(|(_, kind)| kind)
+    }
+
+    fn of_der(der: &[u8]) -> Option<Kind> {
+        if validity(der).is_some() {
+            return Some(Kind::Certificate);
+        }
+        let mut info = Reader::new(der).sequence()?.sequence()?;
+        info.take(INTEGER).and(info.take(SEQUENCE)).and(info.take(SEQUENCE)).map(|_| Kind::Request)
+    }
+}
+
+/// The DER of the first document of the `wanted` kinds in a file, which may be PEM, DER or plain base64.
+pub fn read(path: &Path, wanted: &[Kind]) -> Result<(Kind, Vec<u8>), Failure> {
+    let name = path.display();
+    let bytes = std::fs::read(path)
+        .map_err(|error| Failure::new(format!("{name}: {error}.")).next("name a file you can read."))?;
+    let incomplete =
+        |cause: &str| Failure::new(format!("{name} {cause}.")).next("copy the whole file again.");
+    let unexpected = |found: &str| {
+        let nouns = wanted.iter().map(|kind| kind.noun()).collect::<Vec<_>>().join(" or ");
+        let next = match wanted {
+            [Kind::Request] => "`strongroom certificate request` makes one.",
+            _ => "name a file in PEM or DER.",
+        };
+        Failure::new(format!("{name} holds {found}, not a {nouns}.")).next(next)
+    };
+    if bytes.trim_ascii().is_empty() {
+        return Err(incomplete("is empty"));
+    }
+    let documents = match pem::text(&bytes).filter(|_| Kind::of_der(&bytes).is_none()) {
+        Some(_) => {
+            let blocks = pem::blocks(&bytes).ok_or_else(|| {
+                incomplete("is cut short or damaged: a PEM block has no END line, or is not base64")
+            })?;
+            let document =
+                |block: &::pem::Pem| Some((Kind::of_label(block.tag())?, block.contents().to_vec()));
+            let documents: Vec<_> = blocks.iter().filter_map(document).collect();
+            if let Some(other) = blocks.first().filter(|_| documents.is_empty()) {
+                return Err(unexpected(&format!("a PEM block \"{}\"", other.tag())));
+            }
+            documents
+        }
+        None if b"-----BEGIN ".starts_with(bytes.trim_ascii()) => return Err(incomplete("is cut short")),
+        None => {
+            let der = decode_base64(&bytes).unwrap_or(bytes);
+            if is_truncated(&der) {
+                return Err(incomplete("is cut short"));
+            }
+            Kind::of_der(&der).map(|kind| (kind, der)).into_iter().collect()
+        }
+    };
+    let found = documents.first().map_or("something else".into(), |(kind, _)| format!("a {}", kind.noun()));
+    match documents.into_iter().find(|(kind, _)| wanted.contains(kind)) {
+        Some((_, der)) if is_truncated(&der) => Err(incomplete("is cut short: lines are missing")),
+        Some(document) => Ok(document),
+        None => Err(unexpected(&found)),
+    }
+}
+
+/// The failure for a file whose document is complete, but cannot be parsed.
+pub fn malformed(path: &Path, kind: Kind) -> Failure {
+    Failure::new(format!("{}: the {} in it is malformed.", path.display(), kind.noun()))
+        .next("ask for a new one.")
+}
+
+/// Decodes base64 without PEM's boundary lines, as web forms and Windows' tools hand it out.
+fn decode_base64(bytes: &[u8]) -> Option<Vec<u8>> {
+    let digits: String = config::text(bytes).ok()?.split_whitespace().collect();
+    // Whole groups only, so that a file that is cut short is recognised as such.
+    STANDARD
+        .decode(&digits.as_bytes()[..digits.len() / 4 * 4])
+        .ok()
+        .filter(|der| der.first() == Some(&SEQUENCE))
+}
+
+/// Whether this is the beginning of a SEQUENCE that announces more bytes than there are.
+fn is_truncated(der: &[u8]) -> bool {
+    let announces_more = |mut reader: SliceReader<'_>| match Header::decode(&mut reader) {
+        Ok(header) => header.length() > reader.remaining_len(),
+        Err(error) => matches!(error.kind(), der::ErrorKind::Incomplete { .. }),
+    };
+    der.first() == Some(&SEQUENCE) && SliceReader::new(der).is_ok_and(announces_more)
+}
+
+/// Where a certificate or a request goes.
+#[derive(clap::Args)]
+pub struct Destination {
+    /// The file to write [default: standard output].
+    #[arg(long = "out", alias = "path", value_name = "FILE")]
+    path: Option<PathBuf>,
+    /// Replace the file of --out if it exists. It keeps its owner and permissions.
+    #[arg(long, requires = "path")]
+    force: bool,
+}
+
+impl Destination {
+    pub fn is_standard_output(&self) -> bool {
+        self.path.is_none()
+    }
+
+    /// Refuses an existing file. Call it before signing, so that no certificate is issued and then lost.
+    pub fn check(&self) -> Result<(), Failure> {
+        match &self.path {
+            Some(path) if !self.force && path.is_file() => {
+                Err(Failure::new(format!("{} exists already, and was not overwritten.", path.display()))
+                    .next("add --force to replace it, or name another file with --out."))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Writes PEM. `what` names it for people; `data` is the JSON answer if there is no file.
+    pub fn write(&self, what: &str, text: &str, data: Json) -> Outcome {
+        self.check()?;
+        let Some(path) = self.path.as_deref().filter(|_| self.force) else {
+            return written(what, self.path.as_deref(), text.into(), |_| data.clone());
+        };
+        let replace = |mut draft: Draft| draft.write_all(text.as_bytes()).and_then(|()| draft.keep());
+        Draft::with_contents(path, Contents::Public)
+            .and_then(replace)
+            .map_err(|error| unwritable(path, &error))?;
+        let path = path.display().to_string();
+        Ok(Answer::done(format!("The {what} is in {path}."), json!({ "file": path, "bytes": text.len() })))
+    }
+}

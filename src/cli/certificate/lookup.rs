@@ -1,0 +1,186 @@
+//! Finds certificates in the token: by name, by their key, and as the issuers of another.
+
+use super::bytes;
+use super::names::format_name;
+use super::signer::Signed;
+use super::validity::preference;
+use super::verify::is_signed_by;
+use crate::key::find::called;
+use crate::output::{Failure, notice};
+use cryptoki_sys::*;
+use der::asn1::OctetString;
+use der::oid::AssociatedOid;
+use der::{Decode, Encode};
+use std::cmp::Reverse;
+use std::time::SystemTime;
+use strongroom_client::admin::Session;
+use strongroom_model::object::Value;
+use strongroom_model::object::attribute::{CKA_STRONGROOM_SERIES, CKA_STRONGROOM_VERSION};
+use strongroom_model::object::certificate::Period;
+use strongroom_model::token::Handle;
+use x509_cert::Certificate;
+use x509_cert::ext::Extension;
+use x509_cert::ext::pkix::{AuthorityKeyIdentifier, SubjectAltName, SubjectKeyIdentifier};
+use x509_cert::name::Name;
+use x509_cert::spki::SubjectPublicKeyInfoOwned;
+
+/// A certificate of the token, parsed.
+#[derive(Clone)]
+pub struct Stored {
+    pub label: String,
+    pub der: Vec<u8>,
+    unique_id: Vec<u8>,
+    parsed: Certificate,
+}
+
+impl Stored {
+    /// All that the session sees and that can be parsed.
+    fn all(session: &Session) -> Result<Vec<Stored>, Failure> {
+        let template = [(CKA_CLASS, Value::Ulong(CKO_CERTIFICATE))];
+        let rows = session.list(template, [CKA_LABEL, CKA_VALUE, CKA_UNIQUE_ID], usize::MAX)?.0;
+        let stored = rows.iter().filter_map(|row| {
+            let bytes = |at: usize| row.get(at)?.as_ref().ok()?.bytes().map(<[u8]>::to_vec);
+            let (label, der) =
+                (String::from_utf8_lossy(&bytes(0).unwrap_or_default()).into_owned(), bytes(1)?);
+            Some(Stored { label, parsed: Certificate::from_der(&der).ok()?, der, unique_id: bytes(2)? })
+        });
+        Ok(stored.collect())
+    }
+
+    pub fn subject(&self) -> &Name {
+        self.parsed.tbs_certificate().subject()
+    }
+
+    pub fn alternative_names(&self) -> Option<Extension> {
+        self.parsed
+            .tbs_certificate()
+            .extensions()?
+            .iter()
+            .find(|one| one.extn_id == SubjectAltName::OID)
+            .cloned()
+    }
+
+    pub fn key_identifier(&self) -> Option<OctetString> {
+        let found = self.parsed.tbs_certificate().get_extension::<SubjectKeyIdentifier>();
+        found.ok().flatten().map(|(_, identifier)| identifier.0)
+    }
+
+    /// Compares the key alone: a certificate may restrict an RSA key to PSS, which changes the algorithm's OID.
+    pub fn is_for(&self, key: &SubjectPublicKeyInfoOwned) -> bool {
+        self.parsed.tbs_certificate().subject_public_key_info().subject_public_key == key.subject_public_key
+    }
+
+    /// Whether this is the certificate of the issuer of `other`. Where the signature cannot be checked, as with SHA-1, the
+    /// names and key identifiers decide.
+    fn has_issued(&self, session: &Session, (der, other): (&[u8], &Certificate)) -> bool {
+        let content = other.tbs_certificate();
+        if format_name(self.subject()).to_lowercase() != format_name(content.issuer()).to_lowercase() {
+            return false;
+        }
+        let key = self.parsed.tbs_certificate().subject_public_key_info().to_der().unwrap_or_default();
+        let verified =
+            Signed::from_der(der).ok().and_then(|signed| is_signed_by(session, &signed, &key).ok());
+        verified.unwrap_or_else(|| {
+            let authority = content.get_extension::<AuthorityKeyIdentifier>().ok().flatten();
+            let wanted = authority.and_then(|(_, authority)| authority.key_identifier);
+            wanted.zip(self.key_identifier()).is_none_or(|(wanted, own)| wanted == own)
+        })
+    }
+}
+
+/// The one certificate with this label or id.
+pub fn by_name(session: &Session, name: &str) -> Result<Handle, Failure> {
+    match called(session, name, &[CKO_CERTIFICATE])?[..] {
+        [one] => Ok(one),
+        [] => Err(Failure::new(format!("There is no certificate {name}."))
+            .next("`strongroom certificate list` shows what there is.")),
+        ref found => Err(Failure::new(format!("{} certificates are called {name}.", found.len()))
+            .next("name one by its id: `strongroom certificate list`.")),
+    }
+}
+
+/// As [`by_name`]; if no certificate has the name, the preferred certificate of the key that has it.
+pub fn by_name_or_key(session: &Session, name: &str) -> Result<Handle, Failure> {
+    if !called(session, name, &[CKO_CERTIFICATE])?.is_empty() {
+        return by_name(session, name);
+    }
+    let mut keys = Vec::new();
+    for key in called(session, name, &[CKO_PRIVATE_KEY, CKO_PUBLIC_KEY])? {
+        keys.extend(public_key_info(session, key)?.filter(|info| !keys.contains(info)));
+    }
+    match &keys[..] {
+        [] => by_name(session, name),
+        [key] => match preferred(&Stored::all(session)?, key) {
+            Some(found) => by_name(session, &String::from_utf8_lossy(&found.unique_id)),
+            None => {
+                Err(Failure::new(format!("There is no certificate {name}, and the key {name} has none."))
+                    .next("`strongroom certificate import FILE` stores one."))
+            }
+        },
+        _ => Err(Failure::new(format!("{} keys are called {name}.", keys.len()))
+            .next("name the certificate by its id: `strongroom certificate list`.")),
+    }
+}
+
+fn public_key_info(session: &Session, key: Handle) -> Result<Option<SubjectPublicKeyInfoOwned>, Failure> {
+    Ok(SubjectPublicKeyInfoOwned::from_der(&bytes(session, key, CKA_PUBLIC_KEY_INFO)?).ok())
+}
+
+fn preferred<'a>(all: &'a [Stored], key: &SubjectPublicKeyInfoOwned) -> Option<&'a Stored> {
+    let now = SystemTime::now();
+    all.iter().filter(|one| one.is_for(key)).max_by_key(|one| preference(&one.der, now))
+}
+
+/// The certificate that a new one for this private key renews: its own, or after a rotation that of the latest version
+/// that has one.
+pub fn current(session: &Session, key: Handle) -> Result<Option<Stored>, Failure> {
+    let all = Stored::all(session)?;
+    if let Some(own) = public_key_info(session, key)?.and_then(|key| preferred(&all, &key)) {
+        return Ok(Some(own.clone()));
+    }
+    let series = bytes(session, key, CKA_STRONGROOM_SERIES)?;
+    let mut versions = Vec::new();
+    // The series is the id of the first version, which may itself be in no series.
+    for kind in [CKA_STRONGROOM_SERIES, CKA_UNIQUE_ID].into_iter().filter(|_| !series.is_empty()) {
+        let template = [(kind, Value::Bytes(series.clone())), (CKA_CLASS, Value::Ulong(CKO_PRIVATE_KEY))];
+        for row in session.list(template, [CKA_STRONGROOM_VERSION, CKA_PUBLIC_KEY_INFO], usize::MAX)?.0 {
+            if let [Ok(Value::Ulong(number)), Ok(Value::Bytes(info))] = &row[..] {
+                versions.extend(SubjectPublicKeyInfoOwned::from_der(info).map(|info| (*number, info)));
+            }
+        }
+    }
+    versions.sort_by_key(|(number, _)| Reverse(*number));
+    Ok(versions.iter().find_map(|(_, key)| preferred(&all, key)).cloned())
+}
+
+/// The DER of a certificate, followed by that of its issuers up to a self-signed root. Warns if the token lacks one.
+pub fn chain(session: &Session, leaf: Vec<u8>) -> Result<Vec<Vec<u8>>, Failure> {
+    let (all, now) = (Stored::all(session)?, SystemTime::now());
+    let mut last = Certificate::from_der(&leaf).map_err(|_| {
+        Failure::new("The certificate cannot be parsed, so its issuer is unknown.").next("leave --chain out.")
+    })?;
+    let (mut chain, mut last_der) = (vec![leaf.clone()], leaf);
+    loop {
+        let mut issuers: Vec<_> =
+            all.iter().filter(|one| one.has_issued(session, (&last_der, &last))).collect();
+        if issuers.iter().any(|one| one.der == last_der) {
+            return Ok(chain);
+        }
+        // CAs that certify each other would form a cycle.
+        issuers.retain(|one| !chain.contains(&one.der));
+        // A valid root is better than a valid cross-certificate, which needs further certificates.
+        let rank = |one: &&Stored| {
+            let is_root = one.subject() == one.parsed.tbs_certificate().issuer();
+            (Period::of(&one.der, now) == Some(Period::Valid), is_root, preference(&one.der, now))
+        };
+        let Some(issuer) = issuers.into_iter().max_by_key(rank) else {
+            notice(format!(
+                "The chain ends before a root: the token has no certificate of the issuer {}.",
+                format_name(last.tbs_certificate().issuer())
+            ));
+            return Ok(chain);
+        };
+        chain.push(issuer.der.clone());
+        (last, last_der) = (issuer.parsed.clone(), issuer.der.clone());
+    }
+}

@@ -1,0 +1,167 @@
+//! `certificate request` and `certificate self-sign`: documents that say whose a key of the token is, signed by
+//! that key.
+
+use super::file::Destination;
+use super::lookup::{self, Stored};
+use super::names::{LONGEST_NAME, common_name, format_name, host, subject};
+use super::request::list_names;
+use super::signer::{
+    Content, Signer, alternative_names, critical_without_subject, extension, key_identifier, unwritten,
+};
+use super::{Context, bytes};
+use crate::key::names;
+use crate::output::{Failure, Outcome, notice};
+use crate::pem;
+use cryptoki_sys::CKA_LABEL;
+use der::asn1::SetOfVec;
+use serde_json::json;
+use std::time::Duration;
+use strongroom_model::object::certificate::is_ca;
+use x509_cert::attr::Attribute;
+use x509_cert::ext::Extension;
+use x509_cert::ext::pkix::{BasicConstraints, KeyUsage, KeyUsages, SubjectKeyIdentifier};
+use x509_cert::name::Name;
+use x509_cert::request::{self, CertReqInfo, ExtensionReq};
+use x509_cert::time::Validity;
+
+/// A key and whose it is.
+#[derive(clap::Args)]
+pub struct Holder {
+    /// The key's label or its id.
+    key: String,
+    /// The subject, such as "CN=www.example.org,O=Example" [default: that of the key's certificate in the token, else
+    /// CN= and the first host (in a request) or the key's label].
+    #[arg(long, value_name = "NAME", value_parser = subject)]
+    subject: Option<Name>,
+    /// Host names and addresses that the certificate is for [default: those of the key's certificate in the token].
+    #[arg(long = "host", num_args = 1.., value_name = "NAME", value_parser = host)]
+    hosts: Vec<String>,
+    /// The mechanism that signs, such as ecdsa-sha384 or sha256-rsa-pkcs-pss [default: the key's usual one].
+    #[arg(long, short, value_name = "NAME")]
+    mechanism: Option<String>,
+    #[command(flatten)]
+    out: Destination,
+}
+
+/// The names in a new request or certificate.
+struct Names {
+    subject: Name,
+    alternative: Option<Extension>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Document {
+    Request,
+    Certificate,
+}
+
+impl Holder {
+    fn signer(&self, context: &mut Context) -> Result<Signer, Failure> {
+        self.out.check()?;
+        Signer::new(context, &self.key, self.mechanism.as_deref())
+    }
+
+    /// The names of the options. Those that are not given come from `current`, the certificate that is being renewed.
+    fn names(&self, signer: &Signer, current: Option<&Stored>, document: Document) -> Result<Names, Failure> {
+        // CAs order a request's common name as a host name, so with --host it has to be one of them.
+        let first_host = self.hosts.first().filter(|_| document == Document::Request);
+        let is_host = |name: String| self.hosts.iter().any(|host| host.eq_ignore_ascii_case(&name));
+        let renewed = current.filter(|current| match &self.subject {
+            Some(subject) => format_name(subject) == format_name(current.subject()),
+            None => first_host.is_none() || common_name(current.subject()).is_none_or(is_host),
+        });
+        let subject = match (renewed, &self.subject, first_host) {
+            // Also in place of an equal --subject: some programs compare names byte by byte, string types included.
+            (Some(renewed), ..) => renewed.subject().clone(),
+            (None, Some(subject), _) => subject.clone(),
+            (None, None, Some(host)) if host.len() > LONGEST_NAME => Name::default(),
+            (None, None, Some(host)) => subject(host).map_err(Failure::usage)?,
+            (None, None, None) => self.subject_from_label(signer)?,
+        };
+        let inherited = renewed.filter(|_| self.hosts.is_empty()).and_then(Stored::alternative_names);
+        match (renewed, current) {
+            (Some(renewed), _) => self.report_inherited(renewed, inherited.as_ref()),
+            (None, Some(current)) => notice(format!(
+                "The subject differs from that of the key's certificate {}, which is {}.",
+                current.label,
+                format_name(current.subject())
+            )),
+            (None, None) => {}
+        }
+        let alternative = alternative_names(&self.hosts)?.or(inherited);
+        Ok(Names { alternative: alternative.map(|names| critical_without_subject(names, &subject)), subject })
+    }
+
+    fn report_inherited(&self, renewed: &Stored, alternative: Option<&Extension>) {
+        let subject =
+            self.subject.is_none().then(|| format!("the subject {}", format_name(renewed.subject())));
+        let alternative = alternative.map(|names| format!("the names {}", list_names(names).join(", ")));
+        let taken: Vec<_> = [subject, alternative].into_iter().flatten().collect();
+        if !taken.is_empty() {
+            notice(format!("Taken from the certificate {}: {}.", renewed.label, taken.join(", and ")));
+        }
+    }
+
+    fn subject_from_label(&self, Signer { session, key, .. }: &Signer) -> Result<Name, Failure> {
+        // A version that waits gets the certificate of the one whose place it takes.
+        let named = session.predecessor(*key)?.unwrap_or(*key);
+        let mut label = String::from_utf8_lossy(&bytes(session, named, CKA_LABEL)?).into_owned();
+        if label.is_empty() {
+            label = names::of_unlabelled(session, named)?;
+        }
+        let name = if label.is_empty() { &self.key } else { &label };
+        subject(&name.chars().take(LONGEST_NAME).collect::<String>()).map_err(Failure::usage)
+    }
+
+    fn answer(&self, tag: &str, der: Vec<u8>) -> Outcome {
+        let text = pem::encode(tag, der);
+        self.out.write(&tag.to_lowercase(), &text, json!({ "key": self.key, "pem": text }))
+    }
+}
+
+pub fn request(context: &mut Context, holder: &Holder) -> Outcome {
+    let signer = holder.signer(context)?;
+    let current = lookup::current(&signer.session, signer.key)?;
+    let Names { subject, alternative } = holder.names(&signer, current.as_ref(), Document::Request)?;
+    let wanted = alternative.map(|names| Attribute::try_from(ExtensionReq(vec![names])));
+    let wanted: Vec<_> = wanted.transpose().map_err(unwritten)?.into_iter().collect();
+    let what = CertReqInfo {
+        version: request::Version::V1,
+        subject,
+        public_key: signer.info.clone(),
+        attributes: SetOfVec::try_from(wanted).map_err(unwritten)?,
+    };
+    let der = signer.signed(context, &what)?;
+    holder.answer("CERTIFICATE REQUEST", der)
+}
+
+pub fn self_sign(context: &mut Context, holder: &Holder, days: u64, ca: bool) -> Outcome {
+    let signer = holder.signer(context)?;
+    let current = lookup::current(&signer.session, signer.key)?;
+    let Names { subject, alternative } = holder.names(&signer, current.as_ref(), Document::Certificate)?;
+    if let Some(current) = current.as_ref().filter(|current| !ca && is_ca(&current.der)) {
+        notice(format!(
+            "Warning: {} is a CA certificate, but the new one is not. To renew a CA, add --ca.",
+            current.label
+        ));
+    }
+    let mut extensions = vec![extension(true, &BasicConstraints { ca, path_len_constraint: None })?];
+    if ca {
+        extensions.push(extension(true, &KeyUsage(KeyUsages::KeyCertSign | KeyUsages::CRLSign))?);
+    }
+    // What a CA has issued names its key identifier, which another program may have computed in another way.
+    let kept =
+        current.filter(|current| current.is_for(&signer.info)).and_then(|current| current.key_identifier());
+    let identifier = kept.map_or_else(|| key_identifier(&signer.info), Ok)?;
+    extensions.push(extension(false, &SubjectKeyIdentifier(identifier))?);
+    extensions.extend(alternative);
+    let content = Content {
+        issuer: subject.clone(),
+        subject,
+        key: signer.info.clone(),
+        validity: Validity::from_now(Duration::from_secs(days * 24 * 3600)).map_err(unwritten)?,
+        extensions,
+    };
+    let der = signer.certificate(context, content)?;
+    holder.answer("CERTIFICATE", der)
+}

@@ -1,0 +1,288 @@
+//! Distinguished names and host names as text. [`subject`] reads back what [`rfc4514`] prints.
+
+use der::asn1::Any;
+use der::oid::ObjectIdentifier;
+use der::{Decode, Encode, Tag, Tagged};
+use std::net::IpAddr;
+use std::str::FromStr;
+use strongroom_base::format::hex;
+use strongroom_base::text::needs_escape;
+use strongroom_crypto::der::{OID, Reader};
+use x509_cert::attr::AttributeTypeAndValue;
+use x509_cert::ext::pkix::name::GeneralName;
+use x509_cert::name::{Name, RdnSequence, RelativeDistinguishedName};
+
+const COMMON_NAME: &str = "2.5.4.3";
+const COUNTRY: &str = "2.5.4.6";
+
+/// Attribute types that are printed by name: those of RFC 4514 §3, and others that CAs commonly use. The first name of an
+/// OID is printed, and all are read.
+const ATTRIBUTE_TYPES: &[(&str, &str)] = &[
+    ("CN", COMMON_NAME),
+    ("SN", "2.5.4.4"),
+    ("serialNumber", "2.5.4.5"),
+    ("C", COUNTRY),
+    ("L", "2.5.4.7"),
+    ("ST", "2.5.4.8"),
+    ("STREET", "2.5.4.9"),
+    ("O", "2.5.4.10"),
+    ("OU", "2.5.4.11"),
+    ("title", "2.5.4.12"),
+    ("description", "2.5.4.13"),
+    ("businessCategory", "2.5.4.15"),
+    ("postalCode", "2.5.4.17"),
+    ("name", "2.5.4.41"),
+    ("givenName", "2.5.4.42"),
+    ("initials", "2.5.4.43"),
+    ("generationQualifier", "2.5.4.44"),
+    ("dnQualifier", "2.5.4.46"),
+    ("pseudonym", "2.5.4.65"),
+    ("organizationIdentifier", "2.5.4.97"),
+    ("UID", "0.9.2342.19200300.100.1.1"),
+    ("DC", "0.9.2342.19200300.100.1.25"),
+    ("emailAddress", "1.2.840.113549.1.9.1"),
+    ("E", "1.2.840.113549.1.9.1"),
+    ("jurisdictionL", "1.3.6.1.4.1.311.60.2.1.1"),
+    ("jurisdictionST", "1.3.6.1.4.1.311.60.2.1.2"),
+    ("jurisdictionC", "1.3.6.1.4.1.311.60.2.1.3"),
+];
+
+/// The DER of a distinguished name as an RFC 4514 string: the last RDN first. Unknown attribute types and values that are not
+/// text are written in hex (§2.4), and so is a name that cannot be parsed.
+pub fn rfc4514(der: &[u8]) -> String {
+    const SET: u8 = 0x31;
+    let text = || {
+        let (mut sequence, mut rdns) = (Reader::new(der).sequence()?, Vec::new());
+        while !sequence.is_empty() {
+            let (mut set, mut attributes) = (Reader::new(sequence.take(SET)?), Vec::new());
+            while !set.is_empty() {
+                let mut attribute = set.sequence()?;
+                let oid = ObjectIdentifier::from_bytes(attribute.take(OID)?).ok()?;
+                attributes.push(format_attribute(&oid.to_string(), attribute.rest()));
+            }
+            rdns.push(attributes.join("+"));
+        }
+        rdns.reverse();
+        Some(rdns.join(","))
+    };
+    text().unwrap_or_else(|| format!("#{}", hex(der)))
+}
+
+/// [`rfc4514`] of a parsed name. Equal texts mean equal names, even if their string types differ.
+pub fn format_name(name: &Name) -> String {
+    rfc4514(&name.to_der().unwrap_or_default())
+}
+
+/// `value` is DER.
+fn format_attribute(oid: &str, value: &[u8]) -> String {
+    let name = ATTRIBUTE_TYPES.iter().find(|(_, known)| *known == oid).map(|(name, _)| *name);
+    let as_text = name.zip(decode_string(value)).and_then(|(name, text)| {
+        // The dotted form is exempt from the length checks, so an overlong common name reads back too.
+        let forms = [name, oid].map(|kind| format!("{kind}={}", escape(&text)));
+        let fits = |parsed: AttributeTypeAndValue| text.is_ascii() || parsed.value.tag() == Tag::Utf8String;
+        forms.into_iter().find(|form| parse_attribute(form).is_ok_and(fits))
+    });
+    as_text.unwrap_or_else(|| format!("{oid}=#{}", hex(value)))
+}
+
+/// The text in the DER of an ASN.1 string.
+fn decode_string(der: &[u8]) -> Option<String> {
+    let value = Any::from_der(der).ok()?;
+    let (bytes, utf8) = (value.value(), String::from_utf8(value.value().to_vec()).ok());
+    match value.tag() {
+        Tag::Utf8String | Tag::PrintableString | Tag::Ia5String | Tag::VisibleString | Tag::NumericString => {
+            utf8
+        }
+        // In practice a TeletexString holds UTF-8 or Latin-1.
+        Tag::TeletexString => utf8.or_else(|| Some(bytes.iter().copied().map(char::from).collect())),
+        Tag::BmpString => {
+            let (units, []) = bytes.as_chunks() else { return None };
+            char::decode_utf16(units.iter().copied().map(u16::from_be_bytes)).collect::<Result<_, _>>().ok()
+        }
+        _ => None,
+    }
+}
+
+/// Escapes a value (RFC 4514 §2.4). Characters that a terminal would hide or obey are written in hex.
+fn escape(value: &str) -> String {
+    let mut text = String::new();
+    for (at, c) in value.char_indices() {
+        match c {
+            '"' | '+' | ',' | ';' | '<' | '>' | '\\' => text.extend(['\\', c]),
+            '#' | ' ' if at == 0 => text.extend(['\\', c]),
+            // Not `\ `, which would lose its space wherever a line is trimmed.
+            _ if needs_escape(c) || (c.is_whitespace() && at + c.len_utf8() == value.len()) => {
+                text.extend(c.to_string().bytes().map(|byte| format!("\\{byte:02X}")));
+            }
+            _ => text.push(c),
+        }
+    }
+    text
+}
+
+/// The name's first common name, if it has one.
+pub fn common_name(name: &Name) -> Option<String> {
+    let attribute = name.iter().find(|attribute| attribute.oid.to_string() == COMMON_NAME)?;
+    decode_string(&attribute.value.to_der().ok()?)
+}
+
+/// A subject alternative name as text.
+pub fn format_alternative_name(name: &GeneralName) -> String {
+    match name {
+        GeneralName::DnsName(text)
+        | GeneralName::Rfc822Name(text)
+        | GeneralName::UniformResourceIdentifier(text) => text.to_string(),
+        GeneralName::IpAddress(address) => format_address(address.as_bytes()),
+        GeneralName::DirectoryName(name) => format_name(name),
+        GeneralName::RegisteredId(oid) => oid.to_string(),
+        GeneralName::OtherName(other) => {
+            let value = other.value.to_der().unwrap_or_default();
+            format!(
+                "{}={}",
+                other.type_id,
+                decode_string(&value).unwrap_or_else(|| format!("#{}", hex(&value)))
+            )
+        }
+        GeneralName::EdiPartyName(_) => format!("#{}", hex(&name.to_der().unwrap_or_default())),
+    }
+}
+
+/// An IPv4 or IPv6 address; bytes of another length in hex.
+pub fn format_address(bytes: &[u8]) -> String {
+    match (<[u8; 4]>::try_from(bytes), <[u8; 16]>::try_from(bytes)) {
+        (Ok(four), _) => IpAddr::from(four).to_string(),
+        (_, Ok(sixteen)) => IpAddr::from(sixteen).to_string(),
+        _ => hex(bytes),
+    }
+}
+
+/// A name as RFC 4514 writes it, or as `openssl req -subj` takes it; a word without `=` is a common name.
+pub fn subject(text: &str) -> Result<Name, String> {
+    let escaped = |value: &str| {
+        value.chars().fold(String::new(), |text, c| match c {
+            ',' | '+' | '"' | '\\' | '<' | '>' | ';' | '#' | '=' => text + "\\" + &c.to_string(),
+            _ => text + &c.to_string(),
+        })
+    };
+    let text = match text.strip_prefix('/') {
+        Some(parts) => {
+            let parts = parts.split('/').filter_map(|part| part.split_once('='));
+            let parts: Vec<_> = parts.map(|(kind, value)| format!("{kind}={}", escaped(value))).collect();
+            parts.into_iter().rev().collect::<Vec<_>>().join(",")
+        }
+        None if !text.contains('=') => format!("CN={}", escaped(text)),
+        None => text.to_owned(),
+    };
+    let repeated = |_| "an attribute is repeated within one part of the name".to_owned();
+    let mut sequence = RdnSequence::default();
+    for rdn in parts(&text, ',').iter().rev() {
+        let attributes: Result<Vec<_>, _> =
+            parts(rdn, '+').iter().map(|part| parse_attribute(part)).collect();
+        sequence.push(RelativeDistinguishedName::try_from(attributes?).map_err(repeated)?);
+    }
+    let name = sequence.to_der().and_then(|der| Name::from_der(&der));
+    name.map_err(|_| "a name is such as CN=www.example.org,O=Example".into())
+}
+
+/// The parts of a name between these separators, without the spaces around them. A backslash makes the character after
+/// it a plain one.
+fn parts(text: &str, separator: char) -> Vec<String> {
+    let (mut parts, mut escaped) = (vec![String::new()], false);
+    // How long the part is without the spaces at its end.
+    let mut length = 0;
+    for c in text.chars() {
+        let last = parts.len() - 1;
+        if c == separator && !escaped {
+            parts[last].truncate(length);
+            (length, escaped) = (0, false);
+            parts.push(String::new());
+            continue;
+        }
+        if c != ' ' || escaped || !parts[last].is_empty() {
+            parts[last].push(c);
+        }
+        if c != ' ' || escaped {
+            length = parts[last].len();
+        }
+        escaped = c == '\\' && !escaped;
+    }
+    if let Some(last) = parts.last_mut() {
+        last.truncate(length);
+    }
+    parts
+}
+
+/// The most characters of a common name (RFC 5280 §A.1).
+pub const LONGEST_NAME: usize = 64;
+
+/// Parses and checks one `TYPE=value`.
+fn parse_attribute(part: &str) -> Result<AttributeTypeAndValue, String> {
+    let unreadable = || format!("{part:?} cannot be read; write it like CN=www.example.org or O=Example");
+    let (kind, value) = part.split_once('=').ok_or_else(unreadable)?;
+    let oid = ATTRIBUTE_TYPES.iter().find(|(name, _)| name.eq_ignore_ascii_case(kind)).map(|(_, oid)| *oid);
+    let parsed = AttributeTypeAndValue::from_str(&format!("{}={value}", oid.unwrap_or(kind)));
+    let parsed = parsed.map_err(|_| unreadable())?;
+    let text = String::from_utf8_lossy(parsed.value.value());
+    match oid {
+        _ if value.is_empty() => Err(format!("{part} has no value")),
+        Some(COUNTRY) if text.len() != 2 => Err("C is a country's two letters, such as C=DE".into()),
+        Some(COMMON_NAME) if text.chars().count() > LONGEST_NAME => {
+            Err(format!("CN has at most {LONGEST_NAME} characters; --host takes longer names"))
+        }
+        _ => Ok(parsed),
+    }
+}
+
+/// A host's name or address. A name is in the form of DNS; `*` stands for its whole first part (RFC 9525 §6.3).
+pub fn host(text: &str) -> Result<String, String> {
+    let is_part = |part: &str| {
+        !part.is_empty() && part.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_'))
+    };
+    let plain = text.strip_prefix("*.").unwrap_or(text);
+    if text.is_ascii() && (plain.split('.').all(is_part) || IpAddr::from_str(text).is_ok()) {
+        Ok(text.to_owned())
+    } else if text.is_ascii() {
+        Err("a host is such as www.example.org, *.example.org or 192.0.2.7".into())
+    } else {
+        Err("other letters are written as xn--…".into())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_are_taken_as_people_write_them() {
+        for (text, name) in [
+            ("CN=a, O=b", "CN=a,O=b"),
+            ("/O=b/CN=a", "CN=a,O=b"),
+            ("www.example.org", "CN=www.example.org"),
+            ("C=DE+O=Example,CN=a", "C=DE+O=Example,CN=a"),
+            (r"O=Foo\, CN=a", r"O=Foo\, CN=a"),
+            (r"O=Foo\ ,CN=a", r"O=Foo\ ,CN=a"),
+        ] {
+            assert_eq!(subject(text), Ok(Name::from_str(name).unwrap()), "{text}");
+        }
+        let long = "n".repeat(LONGEST_NAME);
+        assert!(subject(&long).is_ok());
+        for wrong in ["", "CN=", "C=Germany", "O=Example+C=Germany", "CN=a,foo=b", "CN=a,,O=b", &(long + "n")]
+        {
+            assert!(subject(wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn a_star_stands_for_a_whole_first_part() {
+        for good in
+            ["localhost", "www.example.org", "*.example.org", "192.0.2.7", "2001:db8::1", "_a.example"]
+        {
+            assert!(host(good).is_ok(), "{good}");
+        }
+        for wrong in
+            ["*", "f*o.example", "www.*.example", "*.*.example", "*.192.0.2.7:1", "a..b", "", "*.", "ü"]
+        {
+            assert!(host(wrong).is_err(), "{wrong}");
+        }
+    }
+}

@@ -1,0 +1,236 @@
+//! `certificate sign`: a CA's key of the token answers a request (PKCS#10) with a certificate (RFC 5280).
+
+use super::file::{self, Destination, Kind};
+use super::names::{host, subject};
+use super::request::Request;
+use super::show;
+use super::signer::{
+    Content, Signer, alternative_names, critical_without_subject, extension, key_identifier, unwritten,
+};
+use super::validity::preference;
+use crate::context::Context;
+use crate::key::names::argument;
+use crate::output::{Failure, Outcome, moment, notice};
+use crate::pem;
+use cryptoki_sys::*;
+use der::Decode;
+use der::oid::ObjectIdentifier;
+use der::oid::db::rfc5280::{
+    ID_KP_CLIENT_AUTH, ID_KP_CODE_SIGNING, ID_KP_EMAIL_PROTECTION, ID_KP_OCSP_SIGNING, ID_KP_SERVER_AUTH,
+};
+use der::oid::db::rfc5912::RSA_ENCRYPTION;
+use serde_json::json;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use strongroom_client::admin::Session;
+use strongroom_model::object::Value;
+use x509_cert::Certificate;
+use x509_cert::ext::Extensions;
+use x509_cert::ext::pkix::{
+    AuthorityKeyIdentifier, BasicConstraints, ExtendedKeyUsage, KeyUsage, KeyUsages, SubjectKeyIdentifier,
+};
+use x509_cert::name::Name;
+use x509_cert::time::Validity;
+
+#[derive(clap::Args)]
+pub struct Sign {
+    /// The CA's key: its label or its id.
+    key: String,
+    /// The file with the request, PEM or DER, as `certificate request` or OpenSSL makes it.
+    request: PathBuf,
+    /// The CA's certificate [default: the one in the token].
+    #[arg(long, value_name = "FILE")]
+    ca_certificate: Option<PathBuf>,
+    /// The subject, such as "CN=www.example.org,O=Example" [default: the request's].
+    #[arg(long, value_name = "NAME", value_parser = subject)]
+    subject: Option<Name>,
+    /// Host names and addresses that the certificate is for [default: the request's].
+    #[arg(long = "host", num_args = 1.., value_name = "NAME", value_parser = host)]
+    hosts: Vec<String>,
+    /// What the certificate may be used for.
+    #[arg(long = "use", num_args = 1.., value_enum, value_name = "USE", default_values = ["server", "client"])]
+    uses: Vec<Use>,
+    /// Make it the certificate of a CA below this one, which signs certificates but no further CA's.
+    #[arg(long, conflicts_with = "uses")]
+    ca: bool,
+    /// How many days it is valid; not longer than the CA's own certificate.
+    #[arg(long, default_value_t = 365, value_parser = clap::value_parser!(u64).range(1..=36500))]
+    days: u64,
+    /// The mechanism that signs, such as ecdsa-sha384 [default: the key's usual one].
+    #[arg(long, short, value_name = "NAME")]
+    mechanism: Option<String>,
+    #[command(flatten)]
+    out: Destination,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum Use {
+    /// A TLS server.
+    Server,
+    /// A TLS client.
+    Client,
+    /// Signed and encrypted mail.
+    Email,
+    /// Signed programs.
+    Code,
+    /// The CA's answers about revoked certificates (OCSP).
+    Ocsp,
+}
+
+impl Use {
+    fn identifier(self) -> ObjectIdentifier {
+        match self {
+            Use::Server => ID_KP_SERVER_AUTH,
+            Use::Client => ID_KP_CLIENT_AUTH,
+            Use::Email => ID_KP_EMAIL_PROTECTION,
+            Use::Code => ID_KP_CODE_SIGNING,
+            Use::Ocsp => ID_KP_OCSP_SIGNING,
+        }
+    }
+}
+
+/// Whether a certificate is for this key and allows it to sign others.
+fn is_ca_of(signer: &Signer, certificate: &Certificate) -> bool {
+    let content = certificate.tbs_certificate();
+    let is_ca = matches!(content.get_extension::<BasicConstraints>(), Ok(Some((_, basic))) if basic.ca);
+    let signs = match content.get_extension::<KeyUsage>() {
+        Ok(usage) => usage.is_none_or(|(_, usage)| usage.key_cert_sign()),
+        Err(_) => false,
+    };
+    *content.subject_public_key_info() == signer.info && is_ca && signs
+}
+
+/// The DER of the certificate in a file, or without a file that of all certificates in the token.
+pub fn candidates(session: &Session, file: Option<&Path>) -> Result<Vec<Vec<u8>>, Failure> {
+    if let Some(path) = file {
+        return Ok(vec![file::read(path, &[Kind::Certificate])?.1]);
+    }
+    let all = vec![(CKA_CLASS, Value::Ulong(CKO_CERTIFICATE))];
+    let values = session.list(all, [CKA_VALUE], usize::MAX)?.0.into_iter().flatten().flatten();
+    Ok(values.filter_map(|value| value.bytes().map(<[u8]>::to_vec)).collect())
+}
+
+/// When a certificate ends.
+fn end(certificate: &Certificate) -> Duration {
+    certificate.tbs_certificate().validity().not_after.to_unix_duration()
+}
+
+impl Sign {
+    /// The CA's own certificate: the one that --ca-certificate names, or the best in the token by [`preference`].
+    fn issuer(&self, signer: &Signer) -> Result<Certificate, Failure> {
+        let found = candidates(&signer.session, self.ca_certificate.as_deref())?;
+        let now = SystemTime::now();
+        let certificates = found.iter().filter_map(|der| Some((der, Certificate::from_der(der).ok()?)));
+        let best =
+            certificates.filter(|(_, one)| is_ca_of(signer, one)).max_by_key(|(der, _)| preference(der, now));
+        best.map(|(_, one)| one).ok_or_else(|| match self.ca_certificate {
+            Some(_) => Failure::new(format!("This is no CA's certificate of the key {}.", self.key))
+                .next("name the one that belongs to it."),
+            None => Failure::new(format!("The token has no CA's certificate of the key {}.", self.key)).next(format!(
+                "`strongroom certificate import FILE` brings it; `strongroom certificate self-sign {} --ca` makes one.",
+                argument(&self.key)
+            )),
+        })
+    }
+
+    /// From now on for the days that --days says, but not longer than the CA.
+    fn validity(&self, issuer: &Certificate) -> Result<Validity, Failure> {
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let begin = issuer.tbs_certificate().validity().not_before.to_unix_duration();
+        if now < begin {
+            let start = moment(begin.as_secs());
+            return Err(Failure::new(format!("The CA's certificate is not valid before {start}."))
+                .next("wait until then, or give the CA a certificate that is valid today."));
+        }
+        let left = end(issuer).checked_sub(now).filter(|left| !left.is_zero()).ok_or_else(|| {
+            Failure::new(format!("The CA's certificate expired on {}.", day(end(issuer))))
+                .next("give the CA a new certificate first.")
+        })?;
+        let wanted = Duration::from_secs(self.days * 24 * 3600);
+        if left + Duration::from_secs(24 * 3600) < wanted {
+            notice(format!("The certificate ends with the CA's own, on {}.", day(end(issuer))));
+        }
+        Validity::from_now(wanted.min(left)).map_err(unwritten)
+    }
+
+    fn extensions(
+        &self,
+        request: &Request,
+        subject: &Name,
+        signer: &Signer,
+        issuer: &Certificate,
+    ) -> Result<Extensions, Failure> {
+        let basic = BasicConstraints { ca: self.ca, path_len_constraint: self.ca.then_some(0) };
+        let mut usage = match self.ca {
+            true => KeyUsages::KeyCertSign | KeyUsages::CRLSign,
+            false => KeyUsages::DigitalSignature.into(),
+        };
+        // RSA keys also decrypt: older TLS clients and mail send them an encrypted key.
+        if !self.ca && request.public_key.algorithm.oid == RSA_ENCRYPTION {
+            usage |= KeyUsages::KeyEncipherment;
+        }
+        let of_issuer = issuer.tbs_certificate().get_extension::<SubjectKeyIdentifier>().ok().flatten();
+        let of_issuer = of_issuer.map_or_else(|| key_identifier(&signer.info), |(_, found)| Ok(found.0))?;
+        let authority = AuthorityKeyIdentifier {
+            key_identifier: Some(of_issuer),
+            authority_cert_issuer: None,
+            authority_cert_serial_number: None,
+        };
+        let mut extensions = vec![
+            extension(true, &basic)?,
+            extension(true, &KeyUsage(usage))?,
+            extension(false, &SubjectKeyIdentifier(key_identifier(&request.public_key)?))?,
+            extension(false, &authority)?,
+        ];
+        if !self.ca {
+            let uses = self.uses.iter().map(|one| one.identifier()).collect();
+            extensions.push(extension(false, &ExtendedKeyUsage(uses))?);
+        }
+        let names = alternative_names(&self.hosts)?.or_else(|| request.alternative_names());
+        if names.is_none() && !self.ca && self.uses.contains(&Use::Server) {
+            notice(
+                "The certificate names no host, so clients refuse a server that shows it: --host NAME."
+                    .into(),
+            );
+        }
+        extensions.extend(names.map(|names| critical_without_subject(names, subject)));
+        Ok(extensions)
+    }
+}
+
+fn day(time: Duration) -> String {
+    moment(time.as_secs()).chars().take(10).collect()
+}
+
+pub fn sign(context: &mut Context, order: &Sign) -> Outcome {
+    let request = Request::read(&order.request)?;
+    order.out.check()?;
+    let signer = Signer::new(context, &order.key, order.mechanism.as_deref())?;
+    let issuer = order.issuer(&signer)?;
+    let limits = issuer.tbs_certificate().get_extension::<BasicConstraints>().ok().flatten();
+    if order.ca && limits.is_some_and(|(_, basic)| basic.path_len_constraint == Some(0)) {
+        return Err(Failure::new(format!(
+            "The CA of the key {} may sign no other CA's certificate.",
+            order.key
+        ))
+        .next("let the CA above it sign."));
+    }
+    request.verify(&signer.session).map_err(|failure| failure.about(&order.request.display().to_string()))?;
+    let subject = order.subject.clone().unwrap_or_else(|| request.subject.clone());
+    let content = Content {
+        issuer: issuer.tbs_certificate().subject().clone(),
+        key: request.public_key.clone(),
+        validity: order.validity(&issuer)?,
+        extensions: order.extensions(&request, &subject, &signer, &issuer)?,
+        subject,
+    };
+    let der = signer.certificate(context, content)?;
+    let issued = show::Issued::of(&der).map_err(unwritten)?;
+    let text = pem::encode("CERTIFICATE", der);
+    let answer = order.out.write("certificate", &text, json!({ "key": order.key, "pem": text }))?;
+    // Without --out, standard output is the PEM alone.
+    if order.out.is_standard_output() && !context.options.json {
+        notice(format!("Issued a certificate.\n{issued}"));
+    }
+    Ok(issued.added_to(answer))
+}

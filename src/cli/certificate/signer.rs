@@ -1,0 +1,172 @@
+//! A key of the token that signs certificates and requests (RFC 5280, RFC 2986).
+
+use super::{algorithm, bytes};
+use crate::context::Context;
+use crate::crypto;
+use crate::crypto::usual::{self, Usage};
+use crate::key::find::the_one;
+use crate::mechanism::named;
+use crate::output::Failure;
+use cryptoki_sys::CKA_PUBLIC_KEY_INFO;
+use der::asn1::{Any, BitString, Ia5String, OctetString};
+use der::{Decode, Encode, Sequence};
+use std::net::IpAddr;
+use std::rc::Rc;
+use std::str::FromStr;
+use strongroom_base::error::Error;
+use strongroom_client::admin::Session;
+use strongroom_crypto::{Hash, random};
+use strongroom_model::Purpose;
+use strongroom_model::token::Handle;
+use x509_cert::certificate::Version;
+use x509_cert::ext::pkix::SubjectAltName;
+use x509_cert::ext::pkix::name::GeneralName;
+use x509_cert::ext::{Extension, Extensions, ToExtension};
+use x509_cert::name::Name;
+use x509_cert::serial_number::SerialNumber;
+use x509_cert::spki::{AlgorithmIdentifierOwned, SubjectPublicKeyInfoOwned};
+use x509_cert::time::Validity;
+
+/// A TBSCertificate (RFC 5280 §4.1).
+#[derive(Sequence)]
+struct Statement {
+    #[asn1(context_specific = "0")]
+    version: Version,
+    serial_number: SerialNumber,
+    signature: AlgorithmIdentifierOwned,
+    issuer: Name,
+    validity: Validity,
+    subject: Name,
+    key: SubjectPublicKeyInfoOwned,
+    #[asn1(context_specific = "3")]
+    extensions: Extensions,
+}
+
+/// A signed document. Certificates and requests have the same form.
+#[derive(Sequence)]
+pub struct Signed {
+    pub what: Any,
+    pub algorithm: AlgorithmIdentifierOwned,
+    pub signature: BitString,
+}
+
+/// A key that signs, and its public half.
+pub struct Signer {
+    pub session: Rc<Session>,
+    pub key: Handle,
+    pub info: SubjectPublicKeyInfoOwned,
+    usage: Usage,
+    /// The name that certificates have for `usage`.
+    algorithm: AlgorithmIdentifierOwned,
+}
+
+/// A new certificate, without what its signer adds.
+pub struct Content {
+    pub issuer: Name,
+    pub subject: Name,
+    pub key: SubjectPublicKeyInfoOwned,
+    pub validity: Validity,
+    pub extensions: Extensions,
+}
+
+impl Signer {
+    /// Logs in, and finds the key with this label or id. `mechanism` is its usual one if none is named.
+    pub fn new(context: &mut Context, name: &str, mechanism: Option<&str>) -> Result<Signer, Failure> {
+        let session = context.user_session()?;
+        let key = the_one(&session, name)?;
+        let info = bytes(&session, key, CKA_PUBLIC_KEY_INFO)?;
+        if info.is_empty() {
+            return Err(Failure::new(format!("{name} is no key pair."))
+                .next("`strongroom key list` shows what there is."));
+        }
+        if !algorithm::signs(&info) {
+            return Err(Failure::new("This key signs no certificates.").next("take one that signs."));
+        }
+        let usage = match mechanism {
+            Some(name) => usual::of_document(&session, key, named(name)?)?,
+            None => usual::of(&session, key, Purpose::Sign)?,
+        };
+        let algorithm = algorithm::identifier(&usage, &info).ok_or_else(|| {
+            Failure::usage(format!("{} signs no certificates with this key.", usage.mechanism.name))
+                .next("leave --mechanism out, or name one with SHA-256, SHA-384 or SHA-512.")
+        })?;
+        let info = SubjectPublicKeyInfoOwned::from_der(&info).map_err(unwritten)?;
+        Ok(Signer { session, key, info, usage, algorithm })
+    }
+
+    /// The DER of a signed document.
+    pub fn signed(&self, context: &mut Context, what: &impl Encode) -> Result<Vec<u8>, Failure> {
+        let what = what.to_der().map_err(unwritten)?;
+        let signature = crypto::sign_document(context, &self.session, self.key, self.usage, &what)?;
+        Signed::der(&what, self.algorithm.clone(), &signature).map_err(unwritten)
+    }
+
+    /// The DER of a certificate.
+    pub fn certificate(&self, context: &mut Context, content: Content) -> Result<Vec<u8>, Failure> {
+        let statement = content.statement(self.algorithm.clone())?;
+        self.signed(context, &Any::from_der(&statement).map_err(unwritten)?)
+    }
+}
+
+impl Content {
+    /// The DER that is signed, with a random serial number.
+    pub fn statement(self, signature: AlgorithmIdentifierOwned) -> Result<Vec<u8>, Error> {
+        let mut serial = [0; 16];
+        random::fill(&mut serial)?;
+        serial[0] = serial[0] & 0x3f | 0x40;
+        let Content { issuer, subject, key, validity, extensions } = self;
+        let statement = SerialNumber::new(&serial).and_then(|serial_number| {
+            Statement {
+                version: Version::V3,
+                serial_number,
+                signature,
+                issuer,
+                validity,
+                subject,
+                key,
+                extensions,
+            }
+            .to_der()
+        });
+        statement.map_err(|_| Error::GeneralError)
+    }
+}
+
+impl Signed {
+    pub fn der(what: &[u8], algorithm: AlgorithmIdentifierOwned, signature: &[u8]) -> der::Result<Vec<u8>> {
+        Signed { what: Any::from_der(what)?, algorithm, signature: BitString::from_bytes(signature)? }
+            .to_der()
+    }
+}
+
+/// The error for a structure that has no DER, which none here should be.
+pub fn unwritten(_: der::Error) -> Failure {
+    Error::GeneralError.into()
+}
+
+pub fn extension<T>(is_critical: bool, value: &T) -> Result<Extension, Failure>
+where
+    for<'a> (bool, &'a T): ToExtension<Error = der::Error>,
+{
+    (is_critical, value).to_extension(&Name::default(), &[]).map_err(unwritten)
+}
+
+/// The subject alternative names for these host names and addresses, if there are any.
+pub fn alternative_names(hosts: &[String]) -> Result<Option<Extension>, Failure> {
+    let name = |host: &String| match IpAddr::from_str(host) {
+        Ok(address) => Ok(GeneralName::from(address)),
+        Err(_) => Ia5String::new(host).map(GeneralName::DnsName).map_err(unwritten),
+    };
+    let names: Vec<_> = hosts.iter().map(name).collect::<Result<_, _>>()?;
+    if names.is_empty() { Ok(None) } else { extension(false, &SubjectAltName(names)).map(Some) }
+}
+
+/// Marks the alternative names critical if the subject is empty (RFC 5280 §4.2.1.6).
+pub fn critical_without_subject(names: Extension, subject: &Name) -> Extension {
+    Extension { critical: names.critical || subject.is_empty(), ..names }
+}
+
+/// The usual identifier of a key: SHA-1 of its bits (RFC 5280 §4.2.1.2).
+pub fn key_identifier(info: &SubjectPublicKeyInfoOwned) -> Result<OctetString, Failure> {
+    OctetString::new(Hash::Sha1.digest(info.subject_public_key.raw_bytes()).to_vec()).map_err(unwritten)
+}

@@ -1,0 +1,35 @@
+//! When a certificate is valid, in words for `certificate list` and `doctor`, and which of several to use.
+
+use std::cmp::Reverse;
+use std::time::SystemTime;
+use strongroom_model::object::certificate::{Period, validity};
+use x509_parser::certificate::X509Certificate;
+
+/// A certificate expires soon when it has less than this left, or less than a third of its time: tools that renew
+/// certificates do so earlier.
+pub const SOON_SECONDS: i64 = 30 * 24 * 60 * 60;
+
+pub const EXPIRED: &str = "expired";
+pub const EXPIRES_SOON: &str = "expires soon";
+
+/// `valid`, `not yet valid`, [`EXPIRES_SOON`] or [`EXPIRED`].
+pub fn state(certificate: &X509Certificate<'_>, now: SystemTime) -> &'static str {
+    let now = now.duration_since(SystemTime::UNIX_EPOCH).map_or(0, |now| now.as_secs().cast_signed());
+    let validity = certificate.validity();
+    let (from, until) = (validity.not_before.timestamp(), validity.not_after.timestamp());
+    match until - now {
+        _ if now < from => "not yet valid",
+        ..0 => EXPIRED,
+        left if left < SOON_SECONDS.min((until - from) / 3) => EXPIRES_SOON,
+        _ => "valid",
+    }
+}
+
+/// Ranks the certificates of one key; the greatest is the one to use. That is the valid one that ends last, else the one
+/// that becomes valid first, else the one that expired last.
+pub fn preference(der: &[u8], now: SystemTime) -> impl Ord + use<> {
+    let [start, end] = validity(der).unwrap_or_default();
+    let period = Period::of(der, now);
+    let future_start = (period == Some(Period::NotYetValid)).then_some(Reverse(start));
+    (period == Some(Period::Valid), future_start, end)
+}

@@ -1,0 +1,24 @@
+//! A token that this account may not read: mostly one that services share, which the machine's configuration names.
+
+use std::fs::File;
+use std::io::ErrorKind;
+use std::path::Path;
+use strongroom_model::config::Config;
+
+/// What is wrong, and what to do, if this account may not read a token's file.
+pub fn refused(token: &Path) -> Option<(String, String)> {
+    if File::open(token).err()?.kind() != ErrorKind::PermissionDenied {
+        return None;
+    }
+    let found = format!("This account may not read the token {}", token.display());
+    let mut next = "its owner lets a group in: `strongroom slot share GROUP`.".to_owned();
+    let own = Config::usual_token();
+    if own != token && own.exists() {
+        next += &format!(
+            " Your own token is whole, in {}. To use it again: `mkdir -p ~/.config/strongroom; touch \
+             ~/.config/strongroom/config.toml`.",
+            own.display()
+        );
+    }
+    Some((found, next))
+}

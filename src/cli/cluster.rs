@@ -1,0 +1,141 @@
+//! `strongroom cluster`: the token as a whole.
+
+use crate::context::Context;
+use crate::output::{Answer, Failure, Outcome, notice};
+use crate::token::described;
+use crate::{Run, clone, members, wording};
+use serde_json::json;
+use strongroom_base::error::Error;
+use strongroom_crypto::Secret;
+use strongroom_model::config::ResetPolicy;
+use strongroom_token::Token;
+
+#[derive(clap::Subcommand)]
+pub enum Command {
+    /// Make a token with an officer and no user. Needs no login; works once.
+    Activate {
+        /// The token's label, which programs show; at most 32 bytes.
+        #[arg(long, default_value = "strongroom", value_parser = label)]
+        label: String,
+        /// What an officer's new password for a user does to the user's keys; for good [default: the
+        /// configuration's, which is keeps unless it says otherwise].
+        #[arg(long, value_enum, value_name = "POLICY")]
+        reset_policy: Option<PolicyName>,
+        /// With `quorum`: how many officers reset a password together [default: 2].
+        #[arg(long, value_name = "NUMBER", requires = "reset_policy", value_parser = threshold())]
+        reset_threshold: Option<u32>,
+    },
+    /// What the token is. Needs no login.
+    Info,
+    Clone(clone::Clone),
+    #[command(flatten)]
+    Members(members::Command),
+}
+
+#[derive(Clone, Copy, clap::ValueEnum)]
+pub enum PolicyName {
+    /// Any officer gives it; the keys stay.
+    Keeps,
+    /// Several officers give it together; the keys stay.
+    Quorum,
+    /// Any officer gives it; the user's private keys are destroyed.
+    Destroys,
+}
+
+pub fn threshold() -> clap::builder::RangedI64ValueParser<u32> {
+    let (least, most) = ResetPolicy::THRESHOLDS.into_inner();
+    clap::value_parser!(u32).range(i64::from(least)..=i64::from(most))
+}
+
+/// The reset policy that the options name; `None` if they name none.
+pub fn policy(name: Option<PolicyName>, threshold: Option<u32>) -> Result<Option<ResetPolicy>, Failure> {
+    match (name, threshold) {
+        (Some(PolicyName::Quorum), number) => {
+            let threshold = number.unwrap_or(*ResetPolicy::THRESHOLDS.start());
+            Ok(Some(ResetPolicy::Quorum { threshold }))
+        }
+        (_, Some(_)) => Err(Failure::usage("--reset-threshold is for --reset-policy quorum.")
+            .next("leave it out, or choose quorum.")),
+        (Some(PolicyName::Keeps), None) => Ok(Some(ResetPolicy::Keeps)),
+        (Some(PolicyName::Destroys), None) => Ok(Some(ResetPolicy::Destroys)),
+        (None, None) => Ok(None),
+    }
+}
+
+/// A token's label: C_GetTokenInfo has room for 32 bytes.
+pub fn label(text: &str) -> Result<String, String> {
+    if text.len() <= 32 { Ok(text.to_owned()) } else { Err("a label has at most 32 bytes".into()) }
+}
+
+/// Warns of a label that NSS takes apart at the colon.
+pub fn tell_colon(label: &str) {
+    if label.contains(':') {
+        let sentence = "Firefox and other programs with NSS find no certificate by its name in a token whose label has a colon.";
+        notice(sentence.to_owned());
+    }
+}
+
+impl Run for Command {
+    fn run(&self, context: &mut Context) -> Outcome {
+        match self {
+            Command::Activate { label, reset_policy, reset_threshold } => {
+                activate(context, label, policy(*reset_policy, *reset_threshold)?)
+            }
+            Command::Info => described(context),
+            Command::Clone(command) => command.run(context),
+            Command::Members(command) => command.run(context),
+        }
+    }
+}
+
+/// Makes the token, with its first officer's password.
+pub fn activated(
+    context: &mut Context,
+    label: &str,
+    policy: ResetPolicy,
+    password: &Secret,
+) -> Result<&'static Token, Failure> {
+    let (slot, token) = (context.slot()?, context.token()?);
+    token.initialize_with(password, label, policy).map_err(|error| match error {
+        Error::PinLenRange => wording::bad_length(slot.min_pin_length),
+        other => other.into(),
+    })?;
+    tell_colon(label);
+    Ok(token)
+}
+
+fn activate(context: &mut Context, label: &str, policy: Option<ResetPolicy>) -> Outcome {
+    let slot = context.slot()?;
+    context.must_be_absent()?;
+    let password = context.options.identity.first_password(&slot)?;
+    let policy = policy.unwrap_or(slot.reset_policy);
+    activate_without_user(context, label, policy, &password)
+}
+
+/// Makes the token with its first officer, and says which users to create next.
+pub fn activate_without_user(
+    context: &mut Context,
+    label: &str,
+    policy: ResetPolicy,
+    password: &Secret,
+) -> Outcome {
+    let slot = context.slot()?;
+    let token = activated(context, label, policy, password)?;
+    let officer = slot.default_officer;
+    let first = match policy {
+        ResetPolicy::Quorum { threshold } => format!(
+            "officers until there are {threshold}, better {}, so that one may be lost, then the first crypto user",
+            threshold + 1
+        ),
+        _ => "a second officer and the first crypto user".to_owned(),
+    };
+    let sentence = format!(
+        "The token {label} is active; its first officer is {officer}.\nNext: {first} \
+         (`strongroom user create NAME --role CO|CU`).\n{}",
+        wording::seal_advice(&slot.seal)
+    );
+    let data = json!({
+        "label": label, "officer": officer, "serial": token.info()?.serial, "reset_policy": wording::reset_policy(policy)
+    });
+    Ok(Answer::done(sentence, data))
+}

@@ -1,0 +1,187 @@
+//! Tab in a shell: commands and options, key types, and the names of keys, certificates and users.
+//!
+//! It never asks for a password, and waits no longer than [`PATIENCE`]. Without a login it shows what everybody may see.
+//! It logs in only with the login of this terminal, or with a password of the environment that was not wrong before: so
+//! Tab locks nobody out.
+
+use crate::context::{Context, Options};
+use crate::key::find::CLASSES;
+use crate::output::Failure;
+use crate::{Arguments, identity};
+use clap::builder::ValueParser;
+use clap::{Arg, Command, CommandFactory};
+use clap_complete::Shell;
+use clap_complete::engine::{ArgValueCandidates, CompletionCandidate};
+use clap_complete::env::{CompleteEnv, Shells};
+use cryptoki_sys::*;
+use std::path::PathBuf;
+use std::sync::mpsc::channel;
+use std::time::Duration;
+use strongroom_model::object::Value;
+
+/// By this variable the shell's script says that it wants completions.
+const VARIABLE: &str = "STRONGROOM_COMPLETE";
+
+/// How long a person waits for names at most.
+const PATIENCE: Duration = Duration::from_secs(1);
+
+/// Answers the shell and ends the process, if the shell asks for completions.
+pub fn answer() {
+    CompleteEnv::with_factory(|| with_names(Arguments::command(), "")).var(VARIABLE).complete();
+}
+
+/// The script that makes a shell ask.
+pub fn script(shell: Shell) -> Result<String, Failure> {
+    let (mut script, name) = (Vec::new(), shell.to_string());
+    let failed = || Failure::new(format!("There are no completions for {name}."));
+    let writer = Shells::builtins();
+    let writer = writer.completer(&name).ok_or_else(failed)?;
+    writer
+        .write_registration(VARIABLE, "strongroom", "strongroom", "strongroom", &mut script)
+        .map_err(|_| failed())?;
+    let mut script = String::from_utf8_lossy(&script).trim_start().to_owned();
+    if shell == Shell::Zsh {
+        // zsh runs the installed file at the first Tab, and wants an answer at once.
+        script += "[ \"$funcstack[1]\" = _strongroom ] && _clap_dynamic_completer_strongroom \"$@\"\n";
+    }
+    Ok(script)
+}
+
+/// What an argument names.
+#[derive(Clone, Copy)]
+enum Named {
+    Key,
+    Certificate,
+    User,
+    KeyType,
+}
+
+/// What Tab offers for `key create --type`.
+const KEY_TYPES: [&str; 20] = [
+    "AES-128",
+    "AES-192",
+    "AES-256",
+    "Ed25519",
+    "Ed448",
+    "HMAC",
+    "ML-DSA-44",
+    "ML-DSA-65",
+    "ML-DSA-87",
+    "ML-KEM-512",
+    "ML-KEM-768",
+    "ML-KEM-1024",
+    "P-256",
+    "P-384",
+    "P-521",
+    "RSA-2048",
+    "RSA-3072",
+    "RSA-4096",
+    "secp256k1",
+    "X25519",
+];
+
+/// The kind of name that an argument of a command takes, unless clap knows its values itself.
+fn named(group: &str, argument: &Arg) -> Option<Named> {
+    let is_text = argument.get_value_parser().type_id() == ValueParser::string().type_id();
+    let value = argument.get_value_names().and_then(|names| names.first()).map(ToString::to_string);
+    match (argument.get_id().as_str(), group, value.as_deref()) {
+        ("user" | "share_with" | "names" | "with" | "about" | "to" | "only_user", ..) if is_text => {
+            Some(Named::User)
+        }
+        ("name" | "who", "user" | "reset" | "login" | "serve", _) if is_text => Some(Named::User),
+        (_, "key", Some("TYPE")) => Some(Named::KeyType),
+        ("certificate", "certificate", _) => Some(Named::Certificate),
+        (_, _, Some("KEY")) | ("key", ..) if is_text => Some(Named::Key),
+        _ => None,
+    }
+}
+
+/// The description of a command, with the names that its arguments take.
+fn with_names(command: Command, group: &str) -> Command {
+    let group = if group.is_empty() { command.get_name().to_owned() } else { group.to_owned() };
+    let below = if group == "strongroom" { "" } else { &group };
+    // Options come after a dash only: they would bury the names.
+    let begins_option = std::env::args().next_back().is_some_and(|word| word.starts_with('-'));
+    let command = command.disable_help_flag(!begins_option).mut_args(|argument| {
+        let is_hidden = argument.is_hide_set() || !begins_option && !argument.is_positional();
+        match named(&group, &argument) {
+            Some(kind) => argument.add(ArgValueCandidates::new(move || candidates(kind))),
+            None => argument,
+        }
+        .hide(is_hidden)
+    });
+    command.mut_subcommands(|command| with_names(command, below))
+}
+
+fn candidates(kind: Named) -> Vec<CompletionCandidate> {
+    if matches!(kind, Named::KeyType) {
+        return KEY_TYPES.map(CompletionCandidate::new).into();
+    }
+    identity::ask_nobody();
+    let (done, found) = channel();
+    // One that waits for a locked file or a silent service ends with the process.
+    std::thread::spawn(move || {
+        let mut context = Context::new(options());
+        let names = names(&mut context, kind).unwrap_or_default();
+        context.close();
+        let _ = done.send(names);
+    });
+    let mut names = found.recv_timeout(PATIENCE).unwrap_or_default();
+    names.sort();
+    names.dedup();
+    names.into_iter().map(CompletionCandidate::new).collect()
+}
+
+/// The token that the unfinished line means.
+fn options() -> Options {
+    let words: Vec<_> = std::env::args().collect();
+    let after = |option: &str| words.iter().position(|word| word == option).and_then(|at| words.get(at + 1));
+    Options {
+        config: after("--config").map(PathBuf::from),
+        slot: after("--slot").and_then(|number| number.parse().ok()),
+        ..Options::default()
+    }
+}
+
+/// Whether a shell takes this name as it is. A label may hold any text, also a command.
+fn is_plain(name: &str) -> bool {
+    !name.is_empty()
+        && name.chars().all(|c| c.is_alphanumeric() || matches!(c, '.' | '_' | '-' | '@' | '+' | '/'))
+}
+
+fn names(context: &mut Context, kind: Named) -> Result<Vec<String>, Failure> {
+    if matches!(kind, Named::User) {
+        let users = context.ready_token()?.users()?;
+        return Ok(users.into_iter().map(|user| user.name).filter(|name| is_plain(name)).collect());
+    }
+    let session = context.session()?;
+    if context.terminal().is_some() || is_password_good(context) {
+        // Without a login there are still public objects.
+        let _ = context.log_in(None);
+    }
+    let classes = match kind {
+        Named::Certificate => vec![CKO_CERTIFICATE],
+        _ => CLASSES.iter().map(|(_, class)| *class).collect(),
+    };
+    let mut names = Vec::new();
+    for class in classes {
+        let of_class = vec![(CKA_CLASS, Value::Ulong(class))];
+        for values in session.list(of_class, [CKA_LABEL, CKA_UNIQUE_ID], 1000)?.0 {
+            let texts = values.iter().flatten().filter_map(Value::bytes).map(String::from_utf8_lossy);
+            names.extend(texts.map(String::from).find(|text| is_plain(text)));
+        }
+    }
+    Ok(names)
+}
+
+/// Whether the environment has a password, and its user gave no wrong one since the last login.
+fn is_password_good(context: &mut Context) -> bool {
+    let identity = context.options.identity.clone();
+    if !identity.is_at_hand() || context.remote_slot().is_ok_and(|slot| slot.is_some()) {
+        return false;
+    }
+    let Ok(slot) = context.slot() else { return false };
+    let name = identity.given_name().unwrap_or(slot.default_user);
+    let user = context.ready_token().ok().and_then(|token| token.user(&name).ok().flatten());
+    user.is_some_and(|user| user.failures == 0 && !user.locked)
+}

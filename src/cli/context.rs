@@ -1,0 +1,268 @@
+//! What a command works with: the options, the configuration, the library, and the user who is logged in.
+
+#[cfg_attr(windows, path = "windows/context.rs")]
+mod near;
+
+#[cfg(unix)]
+pub use near::{Person, unusable};
+
+use crate::identity::{self, Identity};
+use crate::ignored;
+use crate::output::Failure;
+use std::io::ErrorKind;
+use std::path::PathBuf;
+use std::rc::Rc;
+use strongroom_base::error::Error;
+use strongroom_client::admin::{Session, Unreached};
+use strongroom_client::transport::tls::Distrust;
+use strongroom_crypto::Secret;
+use strongroom_model::config::{Config, Durability, RemoteSlot};
+use strongroom_model::token::{Role, User};
+
+/// Options of every command.
+#[derive(clap::Args, Clone, Default)]
+#[command(next_help_heading = "Every command")]
+pub struct Options {
+    /// The configuration file (default: as the library finds it).
+    #[arg(long, global = true, value_name = "FILE")]
+    pub config: Option<PathBuf>,
+    /// The slot's number [default: 0].
+    #[arg(long, global = true, value_name = "NUMBER")]
+    pub slot: Option<u64>,
+    /// Answer in JSON: {"error_code":0,"data":...}.
+    #[arg(long, global = true)]
+    pub json: bool,
+    /// In a cluster, where a change must be stored before this command ends: in this host's file, or also in etcd
+    /// (`quorum`) [default: as the configuration says].
+    #[arg(long, global = true, value_name = "WHERE", value_parser = ["local", "quorum"], hide_short_help = true)]
+    pub durability: Option<String>,
+    #[command(flatten)]
+    pub identity: Identity,
+}
+
+/// Lives as long as the process; in the interactive mode a login stays from one command to the next.
+pub struct Context {
+    pub options: Options,
+    pub interactive: bool,
+    config: Option<Config>,
+    /// The --durability that `config` is read with. It is fixed from then on, also in the interactive mode.
+    durability: Option<String>,
+    near: near::Near,
+    /// The sessions that were opened, by the numbers of their slots. Each has a login of its own.
+    sessions: Vec<(u64, Rc<Session>)>,
+    /// The password that was given for this command. The interactive mode keeps none.
+    pub password: Option<Secret>,
+}
+
+/// Someone who is logged in on a slot, wherever its token is.
+pub struct LoggedIn {
+    pub session: Rc<Session>,
+    pub user: User,
+    /// The password that was given for this command. `None` if the login is from an earlier command: whoever needs the
+    /// password itself asks for it.
+    pub password: Option<Secret>,
+}
+
+impl Context {
+    pub fn new(options: Options) -> Context {
+        Context {
+            durability: options.durability.clone(),
+            options,
+            interactive: false,
+            config: None,
+            near: near::Near::default(),
+            sessions: Vec::new(),
+            password: None,
+        }
+    }
+
+    pub fn config(&mut self) -> Result<&Config, Failure> {
+        if self.config.is_none() {
+            let config = match &self.options.config {
+                Some(path) => Config::read(path),
+                None => Config::load(None),
+            };
+            let mut config = config.map_err(|_| {
+                Failure::new("The configuration cannot be used.").next(
+                    "correct it, or name another with --config; `strongroom doctor` says which is read.",
+                )
+            })?;
+            self.durability = self.options.durability.clone().or(self.durability.take());
+            for cluster in config.slots.iter_mut().filter_map(|slot| slot.cluster.as_mut()) {
+                match self.durability.as_deref() {
+                    Some("local") => cluster.durability = Durability::Local,
+                    Some(_) => cluster.durability = Durability::Quorum,
+                    None => {}
+                }
+            }
+            self.config = Some(config);
+        }
+        self.config.as_ref().ok_or_else(|| Error::GeneralError.into())
+    }
+
+    /// Notes a --durability that the command could not honour.
+    pub fn check_durability(&self) {
+        let (Some(wanted), Some(config)) = (&self.options.durability, &self.config) else { return };
+        let is_clustered =
+            config.slots.iter().any(|slot| slot.id == self.slot_id() && slot.cluster.is_some());
+        let (is_used, reason) = match is_clustered {
+            true => {
+                (self.durability.as_ref() == Some(wanted), "it is chosen when the interactive mode starts")
+            }
+            false => {
+                (wanted == "local", "this slot has no [slot.cluster], so changes are stored on one host only")
+            }
+        };
+        ignored::unless(is_used, "--durability", reason);
+    }
+
+    /// The number of the slot that --slot names, or 0.
+    pub fn slot_id(&self) -> u64 {
+        self.options.slot.unwrap_or(0)
+    }
+
+    /// The slot, if its token is at a service.
+    pub fn remote_slot(&mut self) -> Result<Option<RemoteSlot>, Failure> {
+        let id = self.slot_id();
+        Ok(self.config()?.remote.iter().find(|slot| slot.id == id).cloned())
+    }
+
+    /// Finalizes the library, which first writes the repeated logins that it only counted so far into the audit log.
+    pub fn close(&mut self) {
+        self.sessions.clear();
+        self.password = None;
+        self.near.close();
+    }
+
+    /// A read-write session on the slot, wherever its token is.
+    pub fn session(&mut self) -> Result<Rc<Session>, Failure> {
+        let (id, remote) = (self.slot_id(), self.remote_slot()?);
+        // Made each time: it checks the token, and opens nothing yet.
+        let near = remote.is_none().then(|| self.near_session()).transpose()?;
+        self.sessions.retain(|(_, session)| !session.is_over());
+        if let Some((_, session)) = self.sessions.iter().find(|(slot, _)| *slot == id) {
+            return Ok(Rc::clone(session));
+        }
+        let session = match remote {
+            Some(_) if self.options.durability.is_some() => {
+                return Err(Failure::usage("--durability is for a token of this configuration.")
+                    .next("leave it out: the service's configuration says when a change is done."));
+            }
+            Some(remote) => Session::connect(&remote).map_err(|why| unreached(&remote, &why))?,
+            None => near.ok_or(Error::GeneralError)?,
+        };
+        let session = Rc::new(session);
+        self.sessions.push((id, Rc::clone(&session)));
+        Ok(session)
+    }
+
+    /// The user who logged in earlier in the interactive mode.
+    pub fn logged_in(&mut self) -> Result<Option<User>, Failure> {
+        let id = self.slot_id();
+        match self.sessions.iter().find(|(slot, session)| *slot == id && !session.is_over()) {
+            Some((_, session)) => Ok(session.logged_in()?),
+            None => Ok(None),
+        }
+    }
+
+    /// Logs in the user whom the options name, who has to be of the role that is needed.
+    pub fn log_in(&mut self, needed: Option<Role>) -> Result<LoggedIn, Failure> {
+        self.log_in_with(needed, false)
+    }
+
+    /// Logs in, and notes the options that the login overrode. With `new_password`, --password-file and --password-fd hold
+    /// the password that the command gives to another user.
+    fn log_in_with(&mut self, needed: Option<Role>, new_password: bool) -> Result<LoggedIn, Failure> {
+        let login = identity::log_in(self, needed, new_password)?;
+        let User { name, role } = &login.user;
+        // `user create --role` is another option, so the command line cannot tell whether this one was given.
+        if self.options.identity.role.is_some_and(|given| Role::from(given) != *role) {
+            ignored::unless(
+                false,
+                "--role",
+                &format!("{name} runs this command, and is {}", identity::noun(*role)),
+            );
+        }
+        let is_from_pin = identity::pin_of("STRONGROOM_PIN").is_some_and(|(pin_name, password)| {
+            pin_name.is_none_or(|pin_name| pin_name == *name) && login.password == Some(password)
+        });
+        for (option, is_for_login) in [
+            ("--password-file", !new_password),
+            ("--password-fd", !new_password),
+            ("--officer-password-file", *role == Role::Officer),
+            ("--officer-password-fd", *role == Role::Officer),
+        ] {
+            ignored::unless(!(is_from_pin && is_for_login), option, "STRONGROOM_PIN takes precedence");
+        }
+        Ok(login)
+    }
+
+    /// Finds what everybody may see. Somebody logs in if their password is at hand, or if nobody else sees it.
+    pub fn find<T>(
+        &mut self,
+        find: impl Fn(&Session) -> Result<T, Failure>,
+    ) -> Result<(Rc<Session>, T), Failure> {
+        let session = self.session()?;
+        if session.logged_in()?.is_none()
+            && !self.options.identity.is_at_hand()
+            && self.terminal().is_none()
+            && let Ok(found) = find(&session)
+        {
+            return Ok((session, found));
+        }
+        let session = self.log_in(None)?.session;
+        let found = find(&session)?;
+        Ok((session, found))
+    }
+
+    /// The session of a crypto user, who is logged in.
+    pub fn user_session(&mut self) -> Result<Rc<Session>, Failure> {
+        Ok(self.log_in(Some(Role::User))?.session)
+    }
+}
+
+/// The failure for a service that gives no session.
+pub fn unreached(slot: &RemoteSlot, why: &Unreached) -> Failure {
+    let (id, place) = (slot.id, slot.place());
+    match why {
+        Unreached::NoService(error) if slot.is_at_hosts() => {
+            let next = match (Distrust::of(error), error.kind()) {
+                (Some(Distrust::UnknownHost), _) => {
+                    "if it is new in the cluster, `strongroom enroll --update`; if its key was renewed, run the line that \
+                     `serve host-key` prints on that host; else look at who has this address."
+                }
+                (Some(Distrust::NoToken), _) => "correct `service` and `service_slot` in the configuration.",
+                (Some(_), _) => "enrol it anew: `strongroom serve enroll` on one of the hosts.",
+                (None, ErrorKind::InvalidInput) => "let this account read the file, or enrol this machine anew.",
+                (None, _) => "look at the way there, and whether `strongroom serve` runs with `listen` in [service].",
+            };
+            Failure::new(format!("The token of slot {id} cannot be reached at {place}: {error}.")).next(next)
+        }
+        Unreached::TurnedAway if slot.is_at_hosts() => Failure::new(format!("The service at {place} hung up."))
+            .next("its log says why: there may be too many connections."),
+        Unreached::NoService(error) if error.kind() == ErrorKind::PermissionDenied => Failure::new(format!(
+            "This account may not connect to the service {place}, which has the token of slot {id}."
+        ))
+        .next(
+            "put the account into the socket's group (packages: strongroom-clients), and log in to the system again.",
+        ),
+        Unreached::NoService(error) if error.kind() == ErrorKind::Other => Failure::new(format!(
+            "The service {place}, which has the token of slot {id}, is not believed: {error}."
+        ))
+        .next("look at who may write to the socket's folder, or correct service_account."),
+        Unreached::NoService(error) => Failure::new(format!(
+            "There is no service at {place}, which has the token of slot {id}: {error}."
+        ))
+        .next("start it there: `systemctl enable --now strongroom-serve.socket`, or `strongroom serve`."),
+        Unreached::TurnedAway => Failure::new(format!("The service {place} turned this account away.")).next(
+            "its log says why: the account is in no [[service.client]], or there are too many connections.",
+        ),
+        Unreached::Older => Failure::new(format!("The service {place} is older than this command."))
+            .next("restart it with the installed version, or run the command as the service's account."),
+        Unreached::Refused(Error::SlotIdInvalid) => {
+            Failure::new(format!("The service {place} has no slot {}.", slot.theirs))
+                .next("correct service_slot in the configuration.")
+        }
+        Unreached::Refused(error) => (*error).into(),
+    }
+}

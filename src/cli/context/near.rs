@@ -1,0 +1,194 @@
+//! What a command has on Linux only: tokens in files of this machine, and a login that a terminal holds.
+
+use super::{Context, LoggedIn};
+use crate::closed;
+use crate::identity::Held;
+use crate::login::terminal;
+use crate::output::Failure;
+use std::rc::Rc;
+use std::sync::Arc;
+use strongroom_base::error::Error;
+use strongroom_client::admin::Session;
+use strongroom_crypto::Secret;
+use strongroom_model::config::SlotConfig;
+use strongroom_model::token::Role;
+use strongroom_token::session::Library;
+use strongroom_token::store::real_path;
+use strongroom_token::{Access, Login, Token};
+
+#[derive(Default)]
+pub(super) struct Near {
+    library: Option<&'static Library>,
+    /// The login that this terminal has, once it was looked for.
+    terminal: Option<Option<Rc<Held>>>,
+}
+
+impl Near {
+    pub(super) fn close(&mut self) {
+        if self.library.take().is_some() {
+            let _ = Library::finalize();
+        }
+    }
+}
+
+/// Someone who is logged in at a token of this process, for commands that need its file.
+pub struct Person {
+    pub login: Arc<Login>,
+    pub session: u64,
+    /// As for [`LoggedIn`].
+    pub password: Option<Secret>,
+}
+
+impl Person {
+    /// The login as the token's own functions take it.
+    pub fn access(&self) -> Access<'_> {
+        Access { login: Some(&self.login), write: true, session: self.session }
+    }
+}
+
+impl Context {
+    /// What tells the slot's token from others on this machine.
+    pub fn token_name(&mut self) -> Result<String, Failure> {
+        if let Some(remote) = self.remote_slot()? {
+            return Ok(format!("{}:{}", remote.place(), remote.theirs));
+        }
+        let path = self.slot()?.path;
+        Ok(real_path(&path).unwrap_or(path).display().to_string())
+    }
+
+    /// The login that `strongroom login` took for this terminal. The interactive mode has its own.
+    pub fn terminal(&mut self) -> Option<Rc<Held>> {
+        if self.near.terminal.is_none() {
+            let token = self.token_name().ok().filter(|_| !self.interactive);
+            self.near.terminal = Some(token.and_then(|token| terminal::held(&token)).map(Rc::new));
+        }
+        self.near.terminal.clone().flatten()
+    }
+
+    /// From now on, only the options, the environment and the person say who acts.
+    pub fn ignore_terminal(&mut self) {
+        self.near.terminal = Some(None);
+    }
+
+    /// The slot's configuration. Fails if its token is at a service: then only a [`Session`] reaches it.
+    pub fn slot(&mut self) -> Result<SlotConfig, Failure> {
+        let id = self.slot_id();
+        if let Some(remote) = self.remote_slot()? {
+            let place = remote.place();
+            return Err(Failure::new(format!("The token of slot {id} is at the service {place}.")).next(
+                "run this command as the service's account with the service's configuration. Programs use the slot here, \
+                 and so do `strongroom key`, `certificate`, `crypto` and `status`.",
+            ));
+        }
+        let config = self.config()?;
+        let found = config.slots.iter().find(|slot| slot.id == id).cloned();
+        found.ok_or_else(|| {
+            Failure::new(format!("There is no slot {id} in the configuration."))
+                .next("`strongroom slot list` shows them.")
+        })
+    }
+
+    /// The initialised library. It ignores the slot's `defaults`, which are for programs: what a command makes is
+    /// the same in every slot.
+    pub fn library(&mut self) -> Result<&'static Library, Failure> {
+        if self.near.library.is_none() {
+            let mut config = self.config()?.clone();
+            config.slots.iter_mut().for_each(|slot| slot.defaults = None);
+            Library::initialize_with(config)?;
+            self.near.library = Some(Library::current()?);
+        }
+        self.near.library.ok_or_else(|| Error::GeneralError.into())
+    }
+
+    /// The slot's token, initialised or not.
+    pub fn token(&mut self) -> Result<&'static Token, Failure> {
+        let id = self.slot()?.id;
+        Ok(self.library()?.token(id)?)
+    }
+
+    /// The slot's token, which is initialised but may be damaged.
+    pub fn present_token(&mut self) -> Result<&'static Token, Failure> {
+        let token = self.token()?;
+        if token.is_made() {
+            return Ok(token);
+        }
+        Err(Failure::new(format!("There is no token yet at {}.", token.path().display()))
+            .next(
+            "`strongroom init` makes it with an officer and a user, `strongroom cluster activate` with an officer alone. If \
+             the token lies elsewhere, bring its folder back instead.",
+        ))
+    }
+
+    /// Fails if the slot has a token already, or one that cannot be read.
+    pub fn must_be_absent(&mut self) -> Result<(), Failure> {
+        let token = self.token()?;
+        let unusable = |_| {
+            Failure::new("There is a token already, and it cannot be used.")
+                .next("`strongroom doctor` says why.")
+        };
+        if token.info().map_err(unusable)?.serial.is_empty() {
+            return Ok(());
+        }
+        Err(Failure::new(format!("The token {} is active already.", token.path().display())).next(
+            "use it: `strongroom status` describes it. For a second token, add a [[slot]] to the configuration.",
+        ))
+    }
+
+    /// The slot's token, which is initialised and can be used.
+    pub fn ready_token(&mut self) -> Result<&'static Token, Failure> {
+        let token = self.present_token()?;
+        token.ready().map_err(|error| unusable(token, error))?;
+        Ok(token)
+    }
+
+    /// Logs in at a token of this process.
+    fn person(&mut self, needed: Option<Role>, new_password: bool) -> Result<Person, Failure> {
+        let id = self.slot()?.id;
+        let LoggedIn { session, password, .. } = self.log_in_with(needed, new_password)?;
+        let login = self.library()?.logged_in(id)?.ok_or(Error::UserNotLoggedIn)?;
+        Ok(Person { login, session: session.handle()?, password })
+    }
+
+    /// Logs in an officer. With `new_password`, --password-file and --password-fd hold the password that the
+    /// command gives to another user, not the officer's own.
+    pub fn officer(&mut self, new_password: bool) -> Result<Person, Failure> {
+        self.person(Some(Role::Officer), new_password)
+    }
+
+    /// Logs in a crypto user.
+    pub fn crypto_user(&mut self) -> Result<Person, Failure> {
+        self.person(Some(Role::User), false)
+    }
+
+    /// Logs in the user whom the options name, of either role.
+    pub fn anyone(&mut self) -> Result<Person, Failure> {
+        self.person(None, false)
+    }
+
+    /// Ends the login of this terminal, if it has one.
+    pub fn end_terminal_login(&mut self) {
+        let _ = self.token_name().map(|token| terminal::end(&token));
+    }
+
+    /// A new session on the slot's token, which is not at a service. Fails if the token cannot be used.
+    pub(super) fn near_session(&mut self) -> Result<Session, Failure> {
+        self.ready_token()?;
+        Ok(Session::new(strongroom_token::admin::LocalSession::new(
+            self.library()?,
+            self.slot_id(),
+            usize::MAX,
+        )))
+    }
+}
+
+/// The failure for a token that cannot be opened or read. The library's log has the reasons.
+pub fn unusable(token: &Token, error: Error) -> Failure {
+    if let Some((found, next)) = closed::refused(token.path()) {
+        return Failure::new(format!("{found}.")).next(next);
+    }
+    let next = match error {
+        Error::DeviceError => error.remedy(),
+        _ => "`strongroom doctor` looks at its file and its seal key.",
+    };
+    Failure::new(format!("The token {} cannot be used.", token.path().display())).next(next)
+}

@@ -1,0 +1,296 @@
+//! `strongroom crypto`: signs, verifies, encrypts, decrypts and hashes a text or a file, through sessions as
+//! programs do.
+
+mod choice;
+mod data;
+mod result;
+pub mod signature;
+mod task;
+pub mod usual;
+mod versions;
+
+use crate::Run;
+use crate::context::Context;
+use crate::draft::Contents;
+use crate::key::names::argument;
+use crate::mechanism::named;
+use crate::output::{Answer, Failure, Outcome, reasons};
+use crate::parameters::Parameters;
+use choice::KeyChoice;
+use cryptoki_sys::*;
+pub use data::Source;
+use data::{Data, file, from_base64};
+use result::Sink;
+use serde_json::{Value as Json, json};
+use signature::Format;
+use std::path::PathBuf;
+use std::rc::Rc;
+use strongroom_base::error::Error;
+use strongroom_base::format;
+use strongroom_client::admin::Session;
+use strongroom_crypto::Curve;
+use strongroom_model::Purpose;
+use strongroom_model::mechanism::{Mechanism, Params};
+use strongroom_model::object::Value;
+use task::Task;
+use usual::Usage;
+
+#[derive(clap::Subcommand)]
+pub enum Command {
+    /// Sign a file, or make a MAC of it.
+    Sign {
+        #[command(flatten)]
+        work: Work,
+        /// How an ECDSA signature is written.
+        #[arg(long, value_enum, default_value = "raw")]
+        signature_format: Format,
+    },
+    /// Verify a signature or a MAC.
+    Verify {
+        #[command(flatten)]
+        work: Work,
+        /// Accept an ECDSA signature only in this format [default: either].
+        #[arg(long, value_enum)]
+        signature_format: Option<Format>,
+        /// A file with the signature, as `crypto sign --out` writes it.
+        #[arg(value_name = "SIGNATURE", conflicts_with_all = ["signature", "signature_path"])]
+        signature_file: Option<PathBuf>,
+        /// The signature in base64.
+        #[arg(long, value_name = "BASE64", required_unless_present_any = ["signature_path", "signature_file"])]
+        signature: Option<String>,
+        /// A file with the signature, as an option instead of SIGNATURE.
+        #[arg(long, value_name = "FILE", conflicts_with = "signature")]
+        signature_path: Option<PathBuf>,
+    },
+    /// Encrypt a file. The random IV that it needs is put before the ciphertext.
+    Encrypt(Work),
+    /// Decrypt what `crypto encrypt` made, also by an earlier version of the key.
+    Decrypt(Work),
+    /// Hash a file. Needs no login and no key.
+    #[command(alias = "digest")]
+    Hash {
+        /// The hash, such as sha512 or CKM_SHA3_512.
+        #[arg(long, short, default_value = "sha256")]
+        mechanism: String,
+        #[command(flatten)]
+        data: Data,
+    },
+}
+
+#[derive(clap::Args)]
+pub struct Work {
+    /// The algorithm, such as ecdsa-sha256; `strongroom mechanism list` shows all [default: the key's usual one].
+    #[arg(long, short)]
+    mechanism: Option<String>,
+    #[command(flatten)]
+    key: KeyChoice,
+    #[command(flatten)]
+    data: Data,
+    #[command(flatten)]
+    parameters: Parameters,
+    /// Write the result into this file [default: standard output].
+    #[arg(long, value_name = "FILE")]
+    out: Option<PathBuf>,
+}
+
+/// Signs a document with a key; an ECDSA signature is in DER, as certificates have it.
+pub fn sign_document(
+    context: &mut Context,
+    session: &Session,
+    key: u64,
+    usage: Usage,
+    document: &[u8],
+) -> Result<Vec<u8>, Failure> {
+    let started = session.start(Purpose::Sign, usage.mechanism, usage.params(), Some(key));
+    started.map_err(|error| task::refused(session, key, error))?;
+    task::confirm(context, session, key, Purpose::Sign)?;
+    let (mut raw, mut document) = (Vec::new(), usage.input(Source::from(document.to_vec()))?);
+    task::run(session, Purpose::Sign, &mut document, &mut into(&mut raw))?;
+    Ok(if signature::is_ecdsa(usage.mechanism) { signature::to_der(&raw) } else { raw })
+}
+
+/// Collects a short result.
+fn into(all: &mut Vec<u8>) -> impl FnMut(&[u8]) -> Result<(), Failure> {
+    |part| {
+        all.extend_from_slice(part);
+        Ok(())
+    }
+}
+
+/// The key to work with, in the session that found it.
+type Found = (Rc<Session>, u64);
+
+impl Work {
+    /// The mechanism that --mechanism names, or the key's usual one. That one needs the key, which is returned as well.
+    fn usage(&self, context: &mut Context, purpose: Purpose) -> Result<(Usage, Option<Found>), Failure> {
+        if let Some(name) = &self.mechanism {
+            return Ok((Usage::of_data(named(name)?), None));
+        }
+        let (session, key) = self.key(context, purpose)?;
+        Ok((usual::of(&session, key, purpose)?, Some((session, key))))
+    }
+
+    /// Finds the key. Public keys are everybody's: verifying needs no login.
+    fn key(&self, context: &mut Context, purpose: Purpose) -> Result<Found, Failure> {
+        let find = |session: &Session| self.key.find(session, purpose);
+        if purpose == Purpose::Verify {
+            return context.find(find);
+        }
+        let session = context.user_session()?;
+        let key = find(&session)?;
+        Ok((session, key))
+    }
+
+    /// Opens the data, reads its parameters, logs in, and finds the key if `usage` did not.
+    fn task(
+        &self,
+        context: &mut Context,
+        purpose: Purpose,
+        (usage, found): (Usage, Option<Found>),
+    ) -> Result<Task, Failure> {
+        let (mechanism, mut source) = (usage.mechanism, usage.input(self.data.open()?)?);
+        signature::must_be_hash(mechanism, source.length())?;
+        let token_ivs = context.session()?.rules()?.token_ivs;
+        let started = self.parameters.of(mechanism, purpose, &mut source, token_ivs)?;
+        let (session, key) = found.map_or_else(|| self.key(context, purpose), Ok)?;
+        Ok(Task { purpose, mechanism, session, key, source, started })
+    }
+
+    fn encrypt(&self, context: &mut Context) -> Outcome {
+        let usage = self.usage(context, Purpose::Encrypt)?;
+        let mechanism = usage.0.mechanism;
+        let task = self.task(context, Purpose::Encrypt, usage)?;
+        let mut sink = Sink::new(self.out.as_deref(), Contents::Public, context.options.json)?;
+        task.run(context, &mut |part| sink.write(part))?;
+        sink.answer("ciphertext", self.fields(mechanism, "ciphertext"), "")
+    }
+
+    fn decrypt(&self, context: &mut Context) -> Outcome {
+        let usage = self.usage(context, Purpose::Decrypt)?;
+        let mechanism = usage.0.mechanism;
+        let task = self.task(context, Purpose::Decrypt, usage)?;
+        let mut sink = Sink::new(self.out.as_deref(), Contents::Secret, context.options.json)?;
+        let version = task.open(context, &mut |part| sink.write(part))?;
+        let mut told = self.fields(mechanism, "plaintext");
+        if let Some(version) = version {
+            told["version"] = version.into();
+        }
+        sink.answer("plaintext", told, "")
+    }
+
+    fn sign(&self, context: &mut Context, format: Format) -> Outcome {
+        let usage = self.usage(context, Purpose::Sign)?;
+        let mechanism = usage.0.mechanism;
+        format.check(mechanism)?;
+        let mut raw = Vec::new();
+        self.task(context, Purpose::Sign, usage)?.run(context, &mut into(&mut raw))?;
+        let (result, remark) = match (format, signature::is_ecdsa(mechanism)) {
+            (Format::Der, _) => (signature::to_der(&raw), ""),
+            (Format::Raw, true) => (
+                raw,
+                ": ECDSA's two numbers side by side, as PKCS#11 has them; for OpenSSL say --signature-format der",
+            ),
+            (Format::Raw, false) => (raw, ""),
+        };
+        let mut sink = Sink::new(self.out.as_deref(), Contents::Public, context.options.json)?;
+        sink.write(&result)?;
+        sink.answer("signature", self.fields(mechanism, "signature"), remark)
+    }
+
+    /// The answer for programs. `name` is the result's field, which the result itself fills.
+    fn fields(&self, mechanism: &Mechanism, name: &str) -> Json {
+        json!({ "key": self.key.to_json(), "mechanism": mechanism.name, name: Json::Null })
+    }
+}
+
+/// The key's curve. Without one it is P-521, the longest.
+fn curve(session: &Session, key: u64) -> Curve {
+    let curve = match session.attributes(key, [CKA_EC_PARAMS]).as_deref() {
+        Ok([Ok(Value::Bytes(params))]) => Curve::from_params(params),
+        _ => None,
+    };
+    curve.unwrap_or(Curve::P521)
+}
+
+fn verify(context: &mut Context, work: &Work, given: &[u8], format: Option<Format>) -> Outcome {
+    let usage = work.usage(context, Purpose::Verify)?;
+    let mechanism = usage.0.mechanism;
+    format.map(|format| format.check(mechanism)).transpose()?;
+    let mut task = work.task(context, Purpose::Verify, usage)?;
+    let (session, is_pipe) = (Rc::clone(&task.session), task.source.length().is_none());
+    let as_der = match signature::is_ecdsa(mechanism) {
+        true => signature::from_der(given, curve(&session, task.key)),
+        false => None,
+    };
+    // The length decides first: a raw signature may happen to be valid DER.
+    let is_der = as_der.as_ref().is_some_and(|raw| raw.len() != given.len());
+    let format = format.unwrap_or(if is_der { Format::Der } else { Format::Raw });
+    let signature = match format {
+        Format::Raw => given,
+        Format::Der => as_der.as_deref().ok_or_else(|| {
+            Failure::new("This is no ECDSA signature in DER of the key's curve.")
+                .next("leave --signature-format out for one as PKCS#11 has it.")
+        })?,
+    };
+    match task.verify(context, task.key, signature)? {
+        Err(Error::SignatureLenRange) if format == Format::Raw && as_der.is_some() => {
+            Err(Failure::new("This signature is in DER, and not as PKCS#11 has it.")
+                .next("say --signature-format der, or leave the option out."))
+        }
+        Ok(()) => Ok(Answer::done(
+            "The signature is right.",
+            json!({ "key": work.key.to_json(), "mechanism": mechanism.name, "valid": true }),
+        )),
+        Err(error @ Error::SignatureInvalid) if session.logged_in()?.is_none() => {
+            let next =
+                "if the key has earlier versions, or signs in an unusual way, log in with --user NAME.";
+            Err(Failure::from(error).next(next))
+        }
+        // A long pipe is over, and the other versions would see nothing of it.
+        Err(error @ Error::SignatureInvalid) if !is_pipe => {
+            for other in versions::others(&session, task.key)? {
+                if matches!(task.verify(context, other, signature), Ok(Ok(()))) {
+                    reasons();
+                    let (name, code) = (versions::name(&session, other)?, error.name());
+                    return Err(Failure::new(format!(
+                        "The signature is of {name}, another version of this key. ({code})"
+                    ))
+                    .next(format!(
+                        "`strongroom crypto verify {} FILE SIGNATURE` accepts it. Do not rely on it if that version was stolen.", argument(&name)
+                    )));
+                }
+            }
+            Err(error.into())
+        }
+        Err(error) => Err(error.into()),
+    }
+}
+
+fn hash(context: &mut Context, mechanism: &str, data: &Data) -> Outcome {
+    let mechanism = named(mechanism)?;
+    let (mut source, mut digest) = (data.open()?, Vec::new());
+    let session = context.session()?;
+    session.start(Purpose::Digest, mechanism, Params::None, None)?;
+    task::run(&session, Purpose::Digest, &mut source, &mut into(&mut digest))?;
+    let digest = format::hex(&digest);
+    Ok(Answer::done(digest.clone(), json!({ "mechanism": mechanism.name, "digest": digest })))
+}
+
+impl Run for Command {
+    fn run(&self, context: &mut Context) -> Outcome {
+        match self {
+            Command::Sign { work, signature_format } => work.sign(context, *signature_format),
+            Command::Encrypt(work) => work.encrypt(context),
+            Command::Decrypt(work) => work.decrypt(context),
+            Command::Hash { mechanism, data } => hash(context, mechanism, data),
+            Command::Verify { work, signature_file, signature, signature_path, signature_format } => {
+                let signature = match (signature, signature_file.as_ref().or(signature_path.as_ref())) {
+                    (Some(text), _) => from_base64(text)?,
+                    (None, Some(path)) => file(path)?,
+                    (None, None) => return Err(Failure::usage("No signature was given.")),
+                };
+                verify(context, work, &signature, *signature_format)
+            }
+        }
+    }
+}

@@ -1,0 +1,107 @@
+//! Which key an operation takes: by label, CKA_ID or CKA_UNIQUE_ID.
+
+use crate::key::find;
+use crate::output::Failure;
+use crate::parameters::{Bytes, hex};
+use cryptoki_sys::*;
+use serde_json::{Value as Json, json};
+use strongroom_base::format;
+use strongroom_client::admin::Session;
+use strongroom_model::Purpose;
+use strongroom_model::object::{Template, Value};
+
+#[derive(clap::Args)]
+#[group(required = true, multiple = true)]
+pub struct KeyChoice {
+    /// The key's label or its id (CKA_UNIQUE_ID).
+    #[arg(value_name = "KEY", conflicts_with_all = ["key_label", "key_id"])]
+    name: Option<String>,
+    /// The key's label.
+    #[arg(long, value_name = "LABEL")]
+    key_label: Option<String>,
+    /// The key's id (CKA_ID) in hex.
+    #[arg(long, value_name = "HEX", value_parser = hex)]
+    key_id: Option<Bytes>,
+}
+
+/// The classes of keys that can do the work. A private key is left out where its public half can do it.
+fn classes(purpose: Purpose) -> [u64; 2] {
+    match purpose {
+        Purpose::Sign | Purpose::Decrypt => [CKO_PRIVATE_KEY, CKO_SECRET_KEY],
+        _ => [CKO_PUBLIC_KEY, CKO_SECRET_KEY],
+    }
+}
+
+fn verb(purpose: Purpose) -> &'static str {
+    match purpose {
+        Purpose::Sign => "sign",
+        Purpose::Encrypt => "encrypt",
+        Purpose::Decrypt => "decrypt",
+        _ => "verify",
+    }
+}
+
+/// The half of this class that belongs to the same key pair, if the token has it and the user sees it.
+pub fn other_half(session: &Session, half: u64, class: u64) -> Result<Option<u64>, Failure> {
+    let info = session.attributes(half, [CKA_PUBLIC_KEY_INFO])?.pop();
+    let Some(Ok(info)) =
+        info.filter(|info| info.as_ref().is_ok_and(|info| info.bytes().is_some_and(|b| !b.is_empty())))
+    else {
+        return Ok(None);
+    };
+    let same = vec![(CKA_CLASS, Value::Ulong(class)), (CKA_PUBLIC_KEY_INFO, info)];
+    Ok(session.find(same)?.first().copied())
+}
+
+impl KeyChoice {
+    /// The handle of the one key with this label and id, of a class that can do the work. If a public key could,
+    /// and only the private one has that label and id, its public half is taken.
+    pub fn find(&self, session: &Session, purpose: Purpose) -> Result<u64, Failure> {
+        let Some(name) = &self.name else {
+            let text = |text: &String| Value::Bytes(text.clone().into_bytes());
+            let id = self.key_id.clone().map(|Bytes(id)| (CKA_ID, Value::Bytes(id)));
+            let label = self.key_label.as_ref().map(|label| (CKA_LABEL, text(label)));
+            return self.one_of(session, purpose, id.into_iter().chain(label).collect());
+        };
+        let called = |kind| vec![(kind, Value::Bytes(name.clone().into_bytes()))];
+        match self.one_of(session, purpose, called(CKA_UNIQUE_ID)) {
+            Ok(key) => Ok(key),
+            Err(_) => self.one_of(session, purpose, called(CKA_LABEL)).or_else(|failure| {
+                let named = find::called(session, name, &classes(purpose))?;
+                if let [key] = named[..] { Ok(key) } else { Err(failure) }
+            }),
+        }
+    }
+
+    fn one_of(&self, session: &Session, purpose: Purpose, template: Template) -> Result<u64, Failure> {
+        let of_class =
+            |class: &u64| session.find([&template[..], &[(CKA_CLASS, Value::Ulong(*class))]].concat());
+        let (classes, mut fit) = (classes(purpose), Vec::new());
+        for class in &classes {
+            fit.extend(of_class(class)?);
+        }
+        if fit.is_empty() && classes.contains(&CKO_PUBLIC_KEY) {
+            for private in of_class(&CKO_PRIVATE_KEY)? {
+                fit.extend(other_half(session, private, CKO_PUBLIC_KEY)?);
+            }
+        }
+        match fit[..] {
+            [key] => Ok(key),
+            [] => Err(Failure::new(format!("You have no key {} that can {}.", self.called(), verb(purpose)))
+                .next("`strongroom key list` shows what is yours or shared with you; an officer (CO) sees no private keys.")),
+            _ => Err(find::ambiguous(session, "keys", &self.called(), &fit)),
+        }
+    }
+
+    /// The key's name in a sentence.
+    fn called(&self) -> String {
+        let label = self.name.as_ref().or(self.key_label.as_ref());
+        let id = self.key_id.as_ref().map(|Bytes(id)| format::hex(id));
+        label.cloned().or(id).unwrap_or_default()
+    }
+
+    pub fn to_json(&self) -> Json {
+        let id = self.key_id.as_ref().map(|Bytes(id)| format::hex(id));
+        json!({ "label": self.key_label.as_ref().or(self.name.as_ref()), "id": id })
+    }
+}

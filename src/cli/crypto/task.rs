@@ -1,0 +1,222 @@
+//! An operation with a key, or with another version of it, over data of any length.
+
+use super::data::Source;
+use super::versions;
+use crate::context::{Context, LoggedIn};
+use crate::key::names::argument;
+use crate::key::state;
+use crate::output::{Failure, notice, reasons};
+use crate::parameters::Started;
+use cryptoki_sys::*;
+use std::rc::Rc;
+use strongroom_base::error::Error;
+use strongroom_client::admin::Session;
+use strongroom_model::Purpose;
+use strongroom_model::mechanism::{Mechanism, Shape};
+use strongroom_model::object::Value;
+use strongroom_model::token::Role;
+
+/// The tag at the end of what `crypto encrypt` makes with AES-GCM.
+const GCM_TAG: usize = 16;
+
+/// Why an operation ended early: the token refused it, or the data could not be read or written.
+pub enum Ended {
+    Refused(Error),
+    Failed(Failure),
+}
+
+impl From<Error> for Ended {
+    fn from(error: Error) -> Ended {
+        Ended::Refused(error)
+    }
+}
+
+impl From<Failure> for Ended {
+    fn from(failure: Failure) -> Ended {
+        Ended::Failed(failure)
+    }
+}
+
+impl From<Ended> for Failure {
+    fn from(ended: Ended) -> Failure {
+        match ended {
+            Ended::Refused(error) => error.into(),
+            Ended::Failed(failure) => failure,
+        }
+    }
+}
+
+/// Takes a result, part by part.
+pub type Give<'a> = &'a mut dyn FnMut(&[u8]) -> Result<(), Failure>;
+
+/// The failure to start with a key, with advice if the key's state is the reason.
+pub fn refused(session: &Session, key: u64, error: Error) -> Failure {
+    let values = session.attributes(key, state::STATE).unwrap_or_default();
+    let next = match (error, state::state_of(&values, state::day(0))) {
+        (Error::KeyFunctionNotPermitted, "suspended") => {
+            return Failure::from(error).next(state::suspension_advice("KEY"));
+        }
+        (Error::KeyFunctionNotPermitted, "not yet valid" | "expired") => {
+            "its owner changes its dates: `strongroom key set-validity KEY --from DATE --until DATE`."
+        }
+        (Error::KeyFunctionNotPermitted, "replaced") => "take the newer one: `strongroom key versions KEY`.",
+        _ => return error.into(),
+    };
+    Failure::from(error).next(next)
+}
+
+/// Gives the password once more for an operation that was just started, if its key asks for that
+/// (CKA_ALWAYS_AUTHENTICATE).
+pub fn confirm(context: &mut Context, session: &Session, key: u64, purpose: Purpose) -> Result<(), Failure> {
+    let asks = || session.attributes(key, [CKA_ALWAYS_AUTHENTICATE]);
+    if !matches!(purpose, Purpose::Sign | Purpose::Decrypt) || asks()? != [Ok(Value::Bool(true))] {
+        return Ok(());
+    }
+    let LoggedIn { user, password, .. } = context.log_in(Some(Role::User))?;
+    let password = context.options.identity.password_again(&password, user.role, &user.name)?;
+    session.confirm(password).map_err(|error| match error {
+        Error::FunctionNotSupported => {
+            Failure::new("This key asks for the password at each use, and the service does not take it.")
+                .next("restart the service with the installed version.")
+        }
+        other => other.into(),
+    })
+}
+
+/// Runs an operation that was started over its data.
+pub fn run(session: &Session, purpose: Purpose, source: &mut Source, give: Give<'_>) -> Result<(), Ended> {
+    let most = session.part();
+    if let Some(data) = source.whole(most)? {
+        return Ok(give(&session.one_shot(purpose, data)?)?);
+    }
+    source.parts(most, u64::MAX, |part| Ok::<_, Ended>(give(&session.update(purpose, part)?)?))?;
+    Ok(give(&session.end(purpose)?)?)
+}
+
+/// Decrypts a long ciphertext of AES-GCM. It is verified first, and read again for what is in it: so nobody keeps it, and
+/// nobody gets data that is not authentic.
+fn decrypt_twice(session: &Session, source: &mut Source, give: Give<'_>) -> Result<(), Ended> {
+    let (most, length) = (session.part(), source.length().unwrap_or_default());
+    let body = length.checked_sub(GCM_TAG as u64).ok_or(Error::EncryptedDataLenRange)?;
+    let tag = source.last(GCM_TAG)?;
+    source.parts(most, body, |part| Ok::<_, Ended>(session.check(part, false)?))?;
+    session.check(tag, true)?;
+    source.parts(most, body, |part| Ok::<_, Ended>(give(&session.update(Purpose::Decrypt, part)?)?))?;
+    session.end(Purpose::Decrypt)?;
+    Ok(())
+}
+
+/// What is to be done with a key, or with another version of it.
+pub struct Task {
+    pub purpose: Purpose,
+    pub mechanism: &'static Mechanism,
+    pub session: Rc<Session>,
+    pub key: u64,
+    pub source: Source,
+    pub started: Started,
+}
+
+impl Task {
+    /// Starts the operation with a version of the key. Returns the IV that stands before the ciphertext.
+    fn start(&self, context: &mut Context, key: u64) -> Result<Vec<u8>, Failure> {
+        let (session, started) = (&self.session, &self.started);
+        let iv = session
+            .start(self.purpose, self.mechanism, started.params.clone(), Some(key))
+            .map_err(|error| refused(session, key, error))?;
+        confirm(context, session, key, self.purpose)?;
+        Ok(iv.unwrap_or_else(|| started.fresh_iv.clone()))
+    }
+
+    /// Signs or encrypts.
+    pub fn run(mut self, context: &mut Context, give: Give<'_>) -> Result<(), Failure> {
+        give(&self.start(context, self.key)?)?;
+        Ok(run(&self.session, self.purpose, &mut self.source, give)?)
+    }
+
+    /// Decrypts with a version of the key, after the start.
+    fn decrypt(&mut self, give: Give<'_>) -> Result<(), Ended> {
+        let (session, source) = (&self.session, &mut self.source);
+        if self.mechanism.params == Shape::Gcm && source.length() > Some(session.part() as u64) {
+            match decrypt_twice(session, source, give) {
+                // An older service does not know how, and the operation goes on.
+                Err(Ended::Refused(Error::FunctionNotSupported)) => {}
+                done => return done,
+            }
+        }
+        run(session, self.purpose, source, give)
+    }
+
+    /// Decrypts with the version of the key that encrypted the data. Returns its name if it is not the one that was asked
+    /// for.
+    pub fn open(mut self, context: &mut Context, give: Give<'_>) -> Result<Option<String>, Failure> {
+        let tells = versions::tells_keys_apart(self.mechanism);
+        if tells {
+            self.source.keep()?;
+        }
+        self.start(context, self.key)?;
+        let error = match self.decrypt(give) {
+            Ok(()) if tells => return Ok(None),
+            Ok(()) => {
+                if let Some(earlier) = versions::others(&self.session, self.key)?.first() {
+                    let (mechanism, earlier) =
+                        (self.mechanism.name, versions::name(&self.session, *earlier)?);
+                    notice(format!(
+                        "{mechanism} does not notice a wrong key. If this is not your data, an earlier version encrypted it: \
+                         `strongroom crypto decrypt {} FILE`.",
+                        argument(&earlier)
+                    ));
+                }
+                return Ok(None);
+            }
+            Err(Ended::Refused(error @ (Error::EncryptedDataInvalid | Error::EncryptedDataLenRange))) => {
+                error
+            }
+            Err(ended) => return Err(ended.into()),
+        };
+        let mut untried = Vec::new();
+        for other in versions::others(&self.session, self.key)? {
+            let name = versions::name(&self.session, other)?;
+            if !tells || self.start(context, other).is_err() {
+                untried.push(name);
+                continue;
+            }
+            match self.decrypt(give) {
+                Ok(()) => {
+                    // What the library said of the other versions.
+                    reasons();
+                    notice(format!("{name}, another version of this key, opened it."));
+                    return Ok(Some(name));
+                }
+                Err(Ended::Refused(_)) => {}
+                Err(Ended::Failed(failure)) => return Err(failure),
+            }
+        }
+        let failure = Failure::from(error);
+        Err(match untried.is_empty() {
+            true => failure,
+            false => failure.next(format!(
+                "another version of the key may have encrypted it, and was not tried: {}.",
+                untried.join(", ")
+            )),
+        })
+    }
+
+    /// Checks a signature with a version of the key. A failure: this version cannot be used.
+    pub fn verify(
+        &mut self,
+        context: &mut Context,
+        key: u64,
+        signature: &[u8],
+    ) -> Result<Result<(), Error>, Failure> {
+        self.start(context, key)?;
+        let (session, source, most) = (&self.session, &mut self.source, self.session.part());
+        if let Some(data) = source.whole(most)? {
+            return Ok(session.verify_whole(data, signature));
+        }
+        match source.parts(most, u64::MAX, |part| Ok::<_, Ended>(session.verify_update(part)?)) {
+            Ok(()) => Ok(session.verify_end(signature)),
+            Err(Ended::Refused(error)) => Ok(Err(error)),
+            Err(Ended::Failed(failure)) => Err(failure),
+        }
+    }
+}

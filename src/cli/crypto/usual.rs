@@ -1,0 +1,162 @@
+//! How a key is usually used, for commands without --mechanism: the mechanism, among those that the key allows, and the
+//! hash that the command computes first if the mechanism itself has none.
+
+use super::data::Source;
+use crate::mechanism::named;
+use crate::output::Failure;
+use crate::parameters::hash_of;
+use cryptoki_sys::*;
+use strongroom_client::admin::Session;
+use strongroom_crypto::hash::Context;
+use strongroom_crypto::{Curve, Hash};
+use strongroom_model::Purpose;
+use strongroom_model::mechanism::{Mechanism, Params, Shape};
+use strongroom_model::object::Value;
+
+/// A mechanism, and what it signs.
+#[derive(Clone, Copy)]
+pub struct Usage {
+    pub mechanism: &'static Mechanism,
+    /// The mechanism signs a hash, and the command computes this one of the data.
+    pub hash: Option<Hash>,
+}
+
+impl Usage {
+    /// A mechanism that takes the data as it is.
+    pub fn of_data(mechanism: &'static Mechanism) -> Usage {
+        Usage { mechanism, hash: None }
+    }
+
+    /// What the mechanism gets of the data.
+    pub fn input(&self, mut data: Source) -> Result<Source, Failure> {
+        let Some(hash) = self.hash else { return Ok(data) };
+        let mut context = Context::new(hash);
+        data.parts(1 << 20, u64::MAX, |part| {
+            context.update(part);
+            Ok::<_, Failure>(())
+        })?;
+        let mut digest = vec![0; hash.length()];
+        context.finish(&mut digest);
+        // PKCS#1 signs a hash with its name (RFC 8017 §9.2).
+        let name = if self.mechanism.id == CKM_RSA_PKCS { hash.digest_info_prefix() } else { &[] };
+        Ok(Source::from([name, &digest].concat()))
+    }
+
+    /// The hash that is signed: the mechanism's own, or the one that the command computes.
+    pub fn signed_hash(&self) -> Option<Hash> {
+        self.hash.or_else(|| hash_of(self.mechanism))
+    }
+
+    /// The usual parameters for a signature.
+    pub fn params(&self) -> Params {
+        match (self.mechanism.params, self.signed_hash()) {
+            (Shape::Pss, Some(hash)) => Params::Pss { hash, mgf: hash, salt_length: hash.length() },
+            _ => Params::None,
+        }
+    }
+}
+
+/// The hash that is about as strong as the curve.
+fn hash_for(curve: Curve) -> Hash {
+    match curve.bits() {
+        ..384 => Hash::Sha256,
+        384..512 => Hash::Sha384,
+        _ => Hash::Sha512,
+    }
+}
+
+/// Mechanisms for a type of key, the most usual first.
+fn candidates(key_type: u64, curve: Option<Curve>, purpose: Purpose) -> &'static [&'static str] {
+    let signs = matches!(purpose, Purpose::Sign | Purpose::Verify);
+    match key_type {
+        CKK_RSA if signs => &[
+            "sha256-rsa-pkcs",
+            "sha256-rsa-pkcs-pss",
+            "sha384-rsa-pkcs",
+            "sha512-rsa-pkcs",
+            "sha384-rsa-pkcs-pss",
+            "sha512-rsa-pkcs-pss",
+        ],
+        CKK_RSA => &["rsa-pkcs-oaep", "rsa-pkcs"],
+        CKK_EC if signs => match curve.map(hash_for) {
+            Some(Hash::Sha384) => &["ecdsa-sha384", "ecdsa-sha512", "ecdsa-sha256"],
+            Some(Hash::Sha512) => &["ecdsa-sha512", "ecdsa-sha384", "ecdsa-sha256"],
+            _ => &["ecdsa-sha256", "ecdsa-sha384", "ecdsa-sha512"],
+        },
+        CKK_EC_EDWARDS if signs => &["eddsa"],
+        CKK_ML_DSA if signs => &["ml-dsa"],
+        CKK_SLH_DSA if signs => &["slh-dsa"],
+        CKK_GENERIC_SECRET | CKK_SHA256_HMAC if signs => &["sha256-hmac", "sha384-hmac", "sha512-hmac"],
+        CKK_AES if signs => &["aes-cmac"],
+        CKK_AES => &["aes-gcm", "aes-ccm", "aes-cbc-pad", "aes-ctr"],
+        _ => &[],
+    }
+}
+
+/// Mechanisms that sign a hash, for keys that allow none of the others.
+fn candidates_for_hashes(key_type: u64, curve: Option<Curve>) -> &'static [(&'static str, Hash)] {
+    match key_type {
+        CKK_RSA => &[("rsa-pkcs", Hash::Sha256), ("rsa-pkcs-pss", Hash::Sha256)],
+        CKK_EC => match curve.map(hash_for) {
+            Some(Hash::Sha384) => &[("ecdsa", Hash::Sha384)],
+            Some(Hash::Sha512) => &[("ecdsa", Hash::Sha512)],
+            _ => &[("ecdsa", Hash::Sha256)],
+        },
+        _ => &[],
+    }
+}
+
+/// What decides how a key is used.
+struct Kind {
+    key_type: u64,
+    curve: Option<Curve>,
+    /// Empty: all.
+    allowed: Vec<u64>,
+}
+
+fn kind(session: &Session, key: u64) -> Result<Kind, Failure> {
+    let kinds = [CKA_KEY_TYPE, CKA_EC_PARAMS, CKA_ALLOWED_MECHANISMS];
+    let mut values = session.attributes(key, kinds)?.into_iter().map(Result::ok);
+    let mut next = || values.next().flatten();
+    Ok(Kind {
+        key_type: match next() {
+            Some(Value::Ulong(number)) => number,
+            _ => CKK_VENDOR_DEFINED,
+        },
+        curve: next().and_then(|params| Curve::from_params(params.bytes()?)),
+        allowed: match next() {
+            Some(Value::Mechanisms(list)) => list,
+            _ => Vec::new(),
+        },
+    })
+}
+
+/// The usual way to use a key, among those that it allows.
+pub fn of(session: &Session, key: u64, purpose: Purpose) -> Result<Usage, Failure> {
+    let Kind { key_type, curve, mut allowed } = kind(session, key)?;
+    if allowed.is_empty() && matches!(purpose, Purpose::Verify | Purpose::Encrypt) {
+        // A public key does what its private half allows.
+        let private = super::choice::other_half(session, key, CKO_PRIVATE_KEY)?;
+        allowed = private.map(|private| kind(session, private)).transpose()?.map_or(allowed, |of| of.allowed);
+    }
+    let of_data = candidates(key_type, curve, purpose).iter().map(|name| (*name, None));
+    let of_hashes = match purpose {
+        Purpose::Sign | Purpose::Verify => candidates_for_hashes(key_type, curve),
+        _ => &[],
+    };
+    let of_hashes = of_hashes.iter().map(|(name, hash)| (*name, Some(*hash)));
+    let usage = |(name, hash)| Some(Usage { mechanism: named(name).ok()?, hash });
+    let fits = |usage: &Usage| allowed.is_empty() || allowed.contains(&usage.mechanism.id);
+    of_data.chain(of_hashes).filter_map(usage).find(fits).ok_or_else(|| {
+        Failure::usage("This key has no usual mechanism for that.")
+            .next("name one with --mechanism; `strongroom mechanism list` shows all.")
+    })
+}
+
+/// How a key signs a document with this mechanism.
+pub fn of_document(session: &Session, key: u64, mechanism: &'static Mechanism) -> Result<Usage, Failure> {
+    let Kind { key_type, curve, .. } = kind(session, key)?;
+    let mut of_hashes = candidates_for_hashes(key_type, curve).iter();
+    let hash = of_hashes.find(|(name, _)| named(name).is_ok_and(|row| row.id == mechanism.id));
+    Ok(Usage { mechanism, hash: hash.map(|(_, hash)| *hash) })
+}

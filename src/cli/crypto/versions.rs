@@ -1,0 +1,34 @@
+//! The versions of a key that was rotated: data and signatures from before are of another one than the key has now.
+
+use crate::key::state::{read, text};
+use crate::output::Failure;
+use cryptoki_sys::{CKA_LABEL, CKA_UNIQUE_ID};
+use strongroom_client::admin::Session;
+use strongroom_model::mechanism::{Mechanism, Shape};
+use strongroom_model::object::Value;
+use strongroom_model::object::attribute::CKA_STRONGROOM_RETIRED;
+use strongroom_model::token::Handle;
+
+/// The other versions of a key, the newest first. None if `key` is not the one in place: whoever names an earlier version
+/// or one that waits means that alone.
+pub fn others(session: &Session, key: Handle) -> Result<Vec<Handle>, Failure> {
+    let is_retired = read(session, key, CKA_STRONGROOM_RETIRED)? == Value::Bool(true);
+    if is_retired || session.predecessor(key)?.is_some() {
+        return Ok(Vec::new());
+    }
+    let mut versions = session.versions(key)?;
+    versions.retain(|version| *version != key);
+    versions.reverse();
+    Ok(versions)
+}
+
+/// The label of a version, or its id if it has none.
+pub fn name(session: &Session, version: Handle) -> Result<String, Failure> {
+    let label = text(session, version, CKA_LABEL)?;
+    if label.is_empty() { text(session, version, CKA_UNIQUE_ID) } else { Ok(label) }
+}
+
+/// Whether a decryption fails with any other key than the one that encrypted.
+pub fn tells_keys_apart(mechanism: &Mechanism) -> bool {
+    matches!(mechanism.params, Shape::Gcm | Shape::Ccm | Shape::ChaCha20Poly1305 | Shape::Oaep)
+}

@@ -1,0 +1,187 @@
+//! `strongroom doctor`: looks at the installation, its files and its clients, and says what is wrong and
+//! what to do. To add a check: a function that gives [`Finding`]s, and its name in `findings`.
+
+#[cfg(unix)]
+mod certificates;
+#[cfg(unix)]
+mod clients;
+#[cfg(unix)]
+mod cluster;
+mod configuration;
+#[cfg(unix)]
+mod enrolled;
+#[cfg(unix)]
+mod files;
+#[cfg(unix)]
+mod log;
+#[cfg(unix)]
+mod records;
+#[cfg(unix)]
+mod reset_policy;
+mod services;
+
+use crate::Run;
+use crate::context::Context;
+use crate::output::{self, Answer, Failure, Outcome};
+use serde::Serialize;
+use serde_json::json;
+use std::fs::File;
+use std::io::Write;
+use std::path::Path;
+use strongroom_base::error::printable;
+
+#[derive(clap::Args)]
+pub struct Doctor {
+    /// Do not read every record of the tokens' files, which takes as long as `verify`.
+    #[arg(long)]
+    #[cfg(unix)]
+    quick: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+enum State {
+    Ok,
+    /// Not there, and not needed.
+    None,
+    Look,
+    Wrong,
+}
+
+/// What one check found.
+#[derive(Clone, Serialize)]
+pub struct Finding {
+    check: String,
+    state: State,
+    found: String,
+    what_to_do: String,
+}
+
+impl Finding {
+    fn new(check: impl Into<String>, state: State, found: impl Into<String>) -> Finding {
+        Finding { check: check.into(), state, found: found.into(), what_to_do: String::new() }
+    }
+
+    pub fn ok(check: impl Into<String>, found: impl Into<String>) -> Finding {
+        Finding::new(check, State::Ok, found)
+    }
+
+    pub fn none(check: impl Into<String>, found: impl Into<String>) -> Finding {
+        Finding::new(check, State::None, found)
+    }
+
+    /// A finding that works, but deserves a look.
+    pub fn look(
+        check: impl Into<String>,
+        found: impl Into<String>,
+        what_to_do: impl Into<String>,
+    ) -> Finding {
+        Finding { what_to_do: what_to_do.into(), ..Finding::new(check, State::Look, found) }
+    }
+
+    pub fn wrong(
+        check: impl Into<String>,
+        found: impl Into<String>,
+        what_to_do: impl Into<String>,
+    ) -> Finding {
+        Finding { what_to_do: what_to_do.into(), ..Finding::new(check, State::Wrong, found) }
+    }
+
+    fn is_wrong(&self) -> bool {
+        self.state == State::Wrong
+    }
+}
+
+impl Doctor {
+    #[cfg(unix)]
+    fn findings(&self, context: &mut Context) -> Result<Vec<Finding>, Failure> {
+        let usable = context.config().is_ok();
+        let mut findings = vec![files::module(), configuration::configuration(context, usable)];
+        if usable {
+            files::slots(context, self.quick, &mut findings)?;
+            findings.extend(log::recent_errors(context)?);
+            findings.extend(context.config()?.remote.iter().flat_map(services::service));
+            findings.extend(services::walls(context.config()?));
+        }
+        findings.extend(clients::all());
+        Ok(findings)
+    }
+
+    #[cfg(windows)]
+    fn findings(&self, context: &mut Context) -> Result<Vec<Finding>, Failure> {
+        let usable = context.config().is_ok();
+        let mut findings = vec![configuration::configuration(context, usable)];
+        if usable {
+            findings.extend(context.config()?.remote.iter().flat_map(services::service));
+            if context.config()?.remote.is_empty() {
+                let (found, next) = context.not_enrolled().words();
+                findings.push(Finding::wrong("slots", found, next));
+            }
+        }
+        findings.extend(crate::windows::findings());
+        Ok(findings)
+    }
+}
+
+impl Run for Doctor {
+    fn run(&self, context: &mut Context) -> Outcome {
+        let findings = self.findings(context)?;
+        let wrong: Vec<Finding> = findings.iter().filter(|f| f.state == State::Wrong).cloned().collect();
+        let all = findings.len();
+        let people: Vec<Line> = findings.iter().flat_map(lines).collect();
+        let answer = match output::has_colours() {
+            true => Answer::bytes(coloured_table(&people), json!({ "findings": findings })),
+            false => Answer::rows_for_people("findings", findings, people),
+        };
+        if wrong.is_empty() {
+            return Ok(answer);
+        }
+        let failure = Failure::new(format!("{} of {all} checks found something wrong.", wrong.len()));
+        let reasons = wrong.iter().map(|f| format!("{}: {}. {}", f.check, f.found, f.what_to_do));
+        Err(reasons.fold(failure, Failure::because).showing(answer))
+    }
+}
+
+/// Whether this user can write a new file at this path. The file is removed again.
+fn probe(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
+    let path = path.with_extension(format!("{}.probe", std::process::id()));
+    let written = File::create_new(&path).and_then(|mut file| file.write_all(bytes));
+    let removed = std::fs::remove_file(path);
+    written.and(removed)
+}
+
+/// A row of the table for people. What to do about a finding that deserves a look has a row of its own below it.
+/// What is wrong is listed again after the table, with what to do.
+#[derive(Serialize)]
+struct Line {
+    check: String,
+    state: Option<State>,
+    found: String,
+}
+
+/// The table, with `wrong` in red and `look` in yellow. The colours are added last, because a table escapes control characters.
+fn coloured_table(lines: &[Line]) -> Vec<u8> {
+    let table = Answer::rows("findings", lines.iter().collect()).for_people();
+    let mut rows: Vec<String> =
+        String::from_utf8_lossy(&table).lines().map(|row| format!("{row}\n")).collect();
+    for (row, line) in rows.iter_mut().skip(1).zip(lines) {
+        let (word, colour) = match line.state {
+            Some(State::Wrong) => ("wrong", "1;31"),
+            Some(State::Look) => ("look", "1;33"),
+            _ => continue,
+        };
+        if let Some((check, rest)) = row.split_at_checked(printable(&line.check).len()) {
+            *row = format!("{check}{}", rest.replacen(word, &format!("\x1b[{colour}m{word}\x1b[0m"), 1));
+        }
+    }
+    rows.concat().into_bytes()
+}
+
+fn lines(finding: &Finding) -> Vec<Line> {
+    let Finding { check, state, found, what_to_do } = finding.clone();
+    let mut lines = vec![Line { check, state: Some(state), found }];
+    if state == State::Look {
+        lines.push(Line { check: String::new(), state: None, found: format!("-> {what_to_do}") });
+    }
+    lines
+}

@@ -1,0 +1,53 @@
+//! What the process that synchronises this host last found: whether it reaches the other members, and whether etcd has room.
+//! The doctor itself opens no connection; `strongroom cluster status` does.
+
+use super::Finding;
+use crate::members::versions::REMEDY;
+use strongroom_replication::versions;
+use strongroom_token::Token;
+use strongroom_token::store::sync_lock;
+
+/// This host's connection to its cluster, and the members that are too old.
+pub fn kept_in_step(check: String, token: &Token) -> Vec<Finding> {
+    let outdated = outdated_members(format!("{check} versions"), token);
+    connection(check, token).into_iter().chain(outdated).collect()
+}
+
+fn outdated_members(check: String, token: &Token) -> Option<Finding> {
+    let older = versions::outdated(token).ok()?.older;
+    let found = format!("too old to enforce all restrictions and locks: {}", older.join(", "));
+    (!older.is_empty()).then(|| Finding::look(check, found, REMEDY))
+}
+
+fn connection(check: String, token: &Token) -> Option<Finding> {
+    token.member_id().ok().flatten()?;
+    let status = "`strongroom cluster status` shows all members.";
+    Some(match sync_lock::condition(token.path()) {
+        _ if token.was_removed().unwrap_or(false) => Finding::look(
+            check,
+            "this host was removed from its cluster, and serves on by itself",
+            "Take its agent out of service.",
+        ),
+        Some(now) if now.connected => {
+            Finding::ok(check, format!("in touch with the others through {}", now.endpoint))
+        }
+        Some(now) if !now.last_error.is_empty() => Finding::look(
+            check,
+            format!("cut off: {}", now.last_error),
+            "docs/cluster-troubles.md, \"Why a host is cut off\", has what to do.",
+        ),
+        Some(_) => Finding::look(check, "about to reach the others", status),
+        None => Finding::look(
+            check,
+            "nobody keeps this host in step just now",
+            "Run `strongroom agent` as a service: `strongroom agent --print-unit`.",
+        ),
+    })
+}
+
+/// What etcd's operator has to do before etcd is full.
+pub fn etcd(check: String, token: &Token) -> Option<Finding> {
+    let warnings = sync_lock::condition(token.path())?.etcd_warnings;
+    let next = "docs/cluster-troubles.md, \"etcd is full, or soon will be\", has the steps.";
+    (!warnings.is_empty()).then(|| Finding::look(check, warnings.join("; "), next))
+}

@@ -1,0 +1,32 @@
+//! The configuration: which file is read, and whether it can be used.
+
+use super::Finding;
+use crate::context::Context;
+use crate::system;
+use strongroom_model::config::Config;
+
+pub fn configuration(context: &Context, usable: bool) -> Finding {
+    let path = context.options.config.clone().or_else(Config::place);
+    let found = match &path {
+        Some(path) => path.display().to_string(),
+        None => "no file: built-in defaults".into(),
+    };
+    if !usable {
+        return Finding::wrong(
+            "configuration",
+            format!("{found} cannot be used"),
+            "Mend what the reason below says.",
+        );
+    }
+    match path.as_deref().map(std::fs::metadata) {
+        Some(Ok(file)) if system::others_can_write(&file) => Finding::wrong(
+            "configuration",
+            format!("{found} can be written by others"),
+            "chmod go-w: whoever writes it decides which token programs see.",
+        ),
+        Some(Ok(file)) if file.len() == 0 => {
+            Finding::ok("configuration", format!("{found}: empty, so built-in defaults"))
+        }
+        _ => Finding::ok("configuration", found),
+    }
+}

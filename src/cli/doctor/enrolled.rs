@@ -1,0 +1,15 @@
+//! Enrolled clients that may log in as anybody.
+
+use super::Finding;
+use strongroom_token::Token;
+
+pub fn unrestricted(check: String, token: &Token) -> Option<Finding> {
+    let clients = token.clients().unwrap_or_default().into_iter();
+    let unrestricted = clients.filter(|client| client.users.is_empty() && !client.has_expired());
+    let mut names: Vec<_> = unrestricted.map(|client| client.name).collect();
+    names.sort();
+    let found =
+        format!("may try the password of any user, and so lock any crypto user: {}", names.join(", "));
+    let next = "Revoke each (`strongroom serve revoke NAME`), and enroll it again with --users.";
+    (!names.is_empty()).then(|| Finding::look(check, found, next))
+}

@@ -1,0 +1,307 @@
+//! The module, the configuration, and for each slot the token's file and its seal key.
+
+use super::{Finding, certificates, probe, records};
+use crate::closed;
+use crate::context::Context;
+use crate::output::Failure;
+use std::fs::Metadata;
+use std::io::ErrorKind;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+use strongroom_base::error::Error;
+use strongroom_model::config::{PassphraseSource, SealConfig, SlotConfig};
+use strongroom_token::policy::defaults::left_out;
+use strongroom_token::store::{forbidden_bits, free_space, real_path};
+use strongroom_token::{SealState, Token};
+
+const MODULE: &str = "libstrongroom.so";
+
+/// Where the module may be, the likeliest place first.
+fn module_places() -> Vec<PathBuf> {
+    let mut places: Vec<PathBuf> = std::env::var_os("STRONGROOM").map(PathBuf::from).into_iter().collect();
+    if let Some(folder) = std::env::current_exe().ok().as_deref().and_then(Path::parent) {
+        places.push(folder.join(MODULE));
+        places.extend([folder.join("../lib/pkcs11").join(MODULE), folder.join("../lib").join(MODULE)]);
+    }
+    for folder in [
+        "/usr/local/lib",
+        "/usr/lib",
+        "/usr/lib/x86_64-linux-gnu",
+        "/usr/lib/aarch64-linux-gnu",
+        "/usr/lib64",
+    ] {
+        places.extend([Path::new(folder).join("pkcs11").join(MODULE), Path::new(folder).join(MODULE)]);
+    }
+    places
+}
+
+pub fn module() -> Finding {
+    match module_places().into_iter().find(|path| path.is_file()) {
+        Some(path) => {
+            let path = real_path(&path).unwrap_or(path);
+            Finding::ok("module", path.display().to_string())
+        }
+        None => Finding::look(
+            "module",
+            format!("no {MODULE} beside this command or in the usual folders"),
+            "Install it, or name it in the variable STRONGROOM.",
+        ),
+    }
+}
+
+/// Checks each slot's files and token. `quick` leaves out reading every record.
+pub fn slots(context: &mut Context, quick: bool, findings: &mut Vec<Finding>) -> Result<(), Failure> {
+    let library = context.library()?;
+    for slot in context.config()?.slots.clone() {
+        let name = |what: &str| format!("slot {}: {what}", slot.id);
+        let token = library.token(slot.id)?;
+        findings.extend(loosened(name("rules"), &slot));
+        findings.extend(mode(name("mode"), &slot));
+        findings.extend(defaults(name, &slot));
+        if !token.is_made() {
+            findings.push(Finding::none(
+                name("token"),
+                format!("{} is not there yet; `strongroom init` makes it", slot.path.display()),
+            ));
+            continue;
+        }
+        if let Some((found, next)) = closed::refused(&slot.path) {
+            findings.push(Finding::wrong(name("token"), found, next));
+            continue;
+        }
+        findings.extend(disk(name("disk"), &slot.path));
+        findings.push(folder(name("folder"), &slot.path));
+        findings.push(private(name("token file"), &slot.path));
+        findings.extend(one_host(name("file system"), &slot));
+        findings.push(copy(name("copies"), &slot.path));
+        findings.push(seal(name("seal key"), &slot));
+        let opened = state(name("token"), token);
+        let opens = !opened.is_wrong();
+        findings.push(opened);
+        if opens {
+            findings.extend(seals(name("seals"), token));
+            findings.extend(super::reset_policy::allows(name("reset policy"), token));
+            if !quick {
+                findings.push(records::records(name("records"), token));
+            }
+            findings.extend(records::open_keys(name("keys"), token));
+            findings.extend(super::cluster::kept_in_step(name("cluster"), token));
+            findings.extend(super::cluster::etcd(name("etcd"), token));
+            findings.extend(records::hidden_from_java(name("Java"), token));
+            findings.extend(certificates::expiring(name("certificates"), token, SystemTime::now()));
+            findings.extend(last_try(name("passwords"), token, slot.max_failures));
+            findings.extend(super::enrolled::unrestricted(name("clients"), token));
+            findings.extend(certificates::expiring_clients(name("client expiry"), token, SystemTime::now()));
+            findings.push(records::backups(name("backups"), token, SystemTime::now()));
+        }
+    }
+    Ok(())
+}
+
+/// The rules against attacks that the slot's configuration switches off.
+fn loosened(check: String, slot: &SlotConfig) -> Option<Finding> {
+    let switches = slot.allow.switches().map(|switch| format!("{} ({})", switch.name(), switch.attack()));
+    let found = switches.collect::<Vec<_>>().join("; ");
+    let next = "Take out of [slot.allow] what no program needs.";
+    (!found.is_empty()).then(|| Finding::look(check, format!("loosened: {found}"), next))
+}
+
+/// Settings that make the slot behave differently from others, so that programs notice.
+fn mode(check: String, slot: &SlotConfig) -> Option<Finding> {
+    let found = match (slot.allow.is_approved_only(), slot.token_ivs) {
+        (true, _) => {
+            "approved_only: nothing but what FIPS 140-3 approves, and IVs of AES-GCM are the token's"
+        }
+        (false, true) => "token_ivs: an IV of AES-GCM that is zeros gives way to one of the token's",
+        (false, false) => return None,
+    };
+    Some(Finding::ok(check, found))
+}
+
+/// The defaults that programs get for attributes missing from their templates, and those that the rules against
+/// attacks leave out.
+fn defaults(name: impl Fn(&str) -> String, slot: &SlotConfig) -> Vec<Finding> {
+    let Some(token) = slot.defaults else { return Vec::new() };
+    let found = format!("{}: what templates leave out is as in {}, but for", token.name(), token.token());
+    let left_out = left_out(token, slot.allow).map(|row| {
+        let (attributes, switch) = (row.attributes(token), row.switch.name());
+        Finding::ok(name("left out"), format!("{attributes} of {}: {} (without {switch})", row.of, row.why))
+    });
+    std::iter::once(Finding::ok(name("defaults"), found)).chain(left_out).collect()
+}
+
+fn unreadable(check: String, path: &Path, error: &std::io::Error) -> Finding {
+    let found = format!("{}: {error}", path.display());
+    Finding::wrong(check, found, "Put it back, or run this as the user who owns it.")
+}
+
+/// Only the owner may write to the folder: anybody else could put another token there. So could the members of a
+/// group that shares the token, but they are allowed to.
+fn folder(check: String, path: &Path) -> Finding {
+    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    match std::fs::metadata(folder) {
+        Err(error) => unreadable(check, folder, &error),
+        Ok(found) if found.mode() & 0o2022 == 0o2020 && shares(path, &found) => {
+            Finding::ok(check, format!("{}, shared by group {}", folder.display(), found.gid()))
+        }
+        // In a sticky folder nobody can replace the files of others.
+        Ok(found) if found.mode() & 0o022 != 0 && found.mode() & 0o1000 == 0 => Finding::wrong(
+            check,
+            format!("{} can be written by others ({:o})", folder.display(), found.mode() & 0o7777),
+            format!("chmod go-w {}", folder.display()),
+        ),
+        Ok(_) => Finding::ok(check, folder.display().to_string()),
+    }
+}
+
+/// A disk that is full, or nearly: then nothing can be changed, and perhaps nobody can log in.
+fn disk(check: String, token: &Path) -> Option<Finding> {
+    let has_no_room =
+        |error: std::io::Error| matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded);
+    let left = free_space(token).map_or(u64::MAX, |free| free >> 10);
+    // A full disk may still have room for a new name, but none for the file's contents, so the probe writes some.
+    let is_full = left < 1024 || probe(token, &[1; 8192]).is_err_and(has_no_room);
+    let found =
+        if left < 1024 { format!("it is full: {left} KiB are left") } else { "the quota is used up".into() };
+    is_full.then(|| {
+        Finding::wrong(check, found, "Make room: nothing can be changed now, and perhaps nobody can log in.")
+    })
+}
+
+/// Whether the token is shared with the group of its folder.
+fn shares(token: &Path, folder: &Metadata) -> bool {
+    std::fs::metadata(token).is_ok_and(|file| file.gid() == folder.gid() && file.mode() & 0o020 != 0)
+}
+
+/// Checks that a file is closed to users outside its owner and group.
+fn private(check: String, path: &Path) -> Finding {
+    match std::fs::metadata(path) {
+        Err(error) => unreadable(check, path, &error),
+        Ok(file) if file.permissions().mode() & 0o007 != 0 => open_to_others(check, path, &file),
+        Ok(_) => Finding::ok(check, path.display().to_string()),
+    }
+}
+
+/// Reminds that `one_host_only` is set: the file may then lie on a shared disk, where a second host would destroy it.
+fn one_host(check: String, slot: &SlotConfig) -> Option<Finding> {
+    let found = "one_host_only: no other host may use this file, not even for a moment";
+    slot.one_host_only.then(|| Finding::ok(check, found))
+}
+
+/// Says what a copy of the token consists of.
+fn copy(check: String, path: &Path) -> Finding {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    let found = format!(
+        "`strongroom backup create` at any time; or, while no program runs, {name} together with {name}-wal, if that \
+         is there, and the seal key apart from them"
+    );
+    Finding::ok(check, found)
+}
+
+fn open_to_others(check: String, path: &Path, file: &Metadata) -> Finding {
+    let mode = file.permissions().mode() & 0o7777;
+    let found = format!("{} is open to others ({mode:o})", path.display());
+    Finding::wrong(check, found, format!("chmod o-rwx {}", path.display()))
+}
+
+fn seal(check: String, slot: &SlotConfig) -> Finding {
+    let (path, forbidden): (_, fn(&Metadata) -> u32) = match &slot.seal {
+        SealConfig::KeyFile(path) | SealConfig::Passphrase(PassphraseSource::File(path)) => {
+            (path, forbidden_bits)
+        }
+        SealConfig::Credential { name, folder: Some(folder) } => (&folder.join(name), |_| 0o007),
+        SealConfig::Credential { name, folder: None } => {
+            let found = format!("credential {name}: CREDENTIALS_DIRECTORY is not set");
+            return Finding::wrong(
+                check,
+                found,
+                format!(
+                    "Run this as the service does: systemd-run --pty -p LoadCredentialEncrypted={name} strongroom doctor"
+                ),
+            );
+        }
+        SealConfig::Passphrase(PassphraseSource::Environment) => {
+            return Finding::ok(check, "the variable STRONGROOM_SEAL_PASSPHRASE");
+        }
+    };
+    match std::fs::File::open(path).and_then(|file| file.metadata()) {
+        Err(error) => Finding::wrong(
+            check,
+            format!("{}: {error}", path.display()),
+            "Without it nobody opens the token: put it back from your copy, or run this as its owner.",
+        ),
+        Ok(file) if file.permissions().mode() & forbidden(&file) != 0 => {
+            let mode = file.permissions().mode() & 0o7777;
+            let found = format!("{} is open to others ({mode:o})", path.display());
+            Finding::wrong(check, found, format!("chmod 600 {}", path.display()))
+        }
+        Ok(_) => Finding::ok(check, path.display().to_string()),
+    }
+}
+
+/// The seals that need attention.
+fn seals(check: String, token: &Token) -> Option<Finding> {
+    let all = token.seals().unwrap_or_default();
+    let numbers = |state: SealState| {
+        let found = all.iter().filter(|seal| seal.state == state).map(|seal| seal.number.to_string());
+        Some(found.collect::<Vec<_>>().join(", ")).filter(|numbers| !numbers.is_empty())
+    };
+    if let Some(numbers) = numbers(SealState::Altered) {
+        let next = "`strongroom seal remove NUMBER`, and find out who writes the token's file.";
+        return Some(Finding::wrong(check, format!("altered: {numbers}"), next));
+    }
+    let numbers = numbers(SealState::LeftOver)?;
+    let next = "`strongroom seal rotate` once more, or `strongroom seal remove NUMBER`.";
+    Some(Finding::look(check, format!("left of a rotation that was broken off: {numbers}"), next))
+}
+
+/// Users whom one more wrong password would lock. pkcs11-provider refuses to log them in.
+fn last_try(check: String, token: &Token, max_failures: u32) -> Option<Finding> {
+    let users = token.users().unwrap_or_default();
+    let near =
+        users.iter().filter(|user| !user.locked && user.failures > 0 && user.failures + 1 == max_failures);
+    let names: Vec<_> = near.map(|user| user.name.as_str()).collect();
+    let found = format!(
+        "one try left: {}; OpenSSL's pkcs11-provider then refuses the right password, too",
+        names.join(", ")
+    );
+    let next = "Log in once with the right password, such as by `strongroom key list --user NAME`; or an officer's \
+                `strongroom user unlock NAME`.";
+    (!names.is_empty()).then(|| Finding::look(check, found, next))
+}
+
+/// The finding for a token that cannot be opened. The reason is in the library's log, which the command prints last.
+fn unusable(check: String, error: Error) -> Finding {
+    let next = match error {
+        Error::DeviceError => error.remedy(),
+        _ => "The line below says why.",
+    };
+    Finding::wrong(check, format!("it cannot be opened ({})", error.name()), next)
+}
+
+fn state(check: String, token: &Token) -> Finding {
+    let info = match token.info() {
+        Ok(info) => info,
+        Err(error) => return unusable(check, error),
+    };
+    if info.flags & cryptoki_sys::CKF_WRITE_PROTECTED != 0 {
+        let found = format!("{} is read-only for this user", info.label);
+        let next = "Give this user write access to file and folder, if it should write, or make room if the disk is full.";
+        return Finding::look(check, found, next);
+    }
+    let users = match token.users() {
+        Ok(users) => users,
+        Err(error) => return unusable(check, error),
+    };
+    let locked: Vec<&str> = users.iter().filter(|user| user.locked).map(|user| user.name.as_str()).collect();
+    let found = format!("{}, users: {}", info.label, users.len());
+    match locked[..] {
+        [] => Finding::ok(check, found),
+        _ => Finding::look(
+            check,
+            format!("{found}; locked: {}", locked.join(", ")),
+            "An officer ends a lock: `strongroom user unlock NAME`.",
+        ),
+    }
+}

@@ -1,0 +1,141 @@
+//! Checks that need more than the names and modes of files: whether the token's records are as they were written,
+//! and whether there is a recent, undamaged backup.
+
+use super::Finding;
+use super::certificates::abridged;
+use crate::backup::folder_of;
+use crate::progress::Progress;
+use cryptoki_sys::*;
+use std::time::{Duration, SystemTime};
+use strongroom_base::error::Error;
+use strongroom_model::object::Value;
+use strongroom_token::audit::time;
+use strongroom_token::{Access, Token};
+
+/// Reads every record of the file, as `strongroom verify` does.
+pub fn records(check: String, token: &Token) -> Finding {
+    let mut progress = Progress::new("records");
+    let report = token.verify(&mut |done, all| progress.at(done, all));
+    progress.end();
+    let next = "`strongroom verify` names all of them; restore it from a backup.";
+    match report {
+        Ok(report) if report.faults.is_empty() => Finding::ok(
+            check,
+            format!("{} records and {} entries of the audit log are whole", report.records, report.entries),
+        ),
+        Ok(report) => {
+            let first = report.faults.first().cloned().unwrap_or_default();
+            Finding::wrong(check, format!("{} faults; the first: {first}", report.faults.len()), next)
+        }
+        Err(error) => Finding::wrong(check, format!("they cannot be read ({})", error.name()), next),
+    }
+}
+
+/// All findings about keys.
+pub fn open_keys(check: String, token: &Token) -> impl Iterator<Item = Finding> {
+    let pending = long_pending(format!("{check} in rotation"), token, SystemTime::now());
+    usable_without_login(check, token).into_iter().chain(pending)
+}
+
+/// Versions that have been pending for more than a week: their rotation was probably forgotten.
+fn long_pending(check: String, token: &Token, now: SystemTime) -> Option<Finding> {
+    const WEEK: Duration = Duration::from_secs(7 * 86_400);
+    let week_ago = time(now.checked_sub(WEEK)?);
+    let mut pending = token.pending_versions().ok()?;
+    pending.retain(|version| version.since.as_ref().is_none_or(|since| *since < week_ago));
+    let names = pending.iter().map(|version| {
+        let since = version.since.as_deref().and_then(|since| since.get(..10));
+        let since = since.unwrap_or("before the audit log begins");
+        let name = format!("{} {}", version.label, version.id);
+        format!("{} ({}'s, since {since})", name.trim_start(), version.owner)
+    });
+    let found = format!("pending for more than a week: {}", abridged(names.collect()));
+    let next = "The owner's `strongroom key versions ID` names the key. `strongroom key rotate KEY --finish` activates \
+                the version; `strongroom key delete ID` cancels the rotation.";
+    (!pending.is_empty()).then(|| Finding::look(check, found, next))
+}
+
+/// Keys that anybody can use without a login. pkcs11-tool makes such keys unless --private is given.
+fn usable_without_login(check: String, token: &Token) -> Option<Finding> {
+    let nobody = Access { login: None, write: false, session: 0 };
+    let of_class =
+        |class| token.find(nobody, &vec![(CKA_CLASS, Value::Ulong(class))]).map_or(0, |found| found.len());
+    let many: usize = [CKO_SECRET_KEY, CKO_PRIVATE_KEY].into_iter().map(of_class).sum();
+    let found =
+        format!("secret or private keys that anybody uses without a login (CKA_PRIVATE is false): {many}");
+    let next = "`strongroom key info` says it of each; make keys anew that are not meant for all (pkcs11-tool --private).";
+    (many > 0).then(|| Finding::look(check, found, next))
+}
+
+/// Private keys that Java does not show. Only a token where Java made keys is checked: those keys have no public
+/// half of their own.
+pub fn hidden_from_java(check: String, token: &Token) -> Option<Finding> {
+    if token.shows_keys_of_certificates().unwrap_or(true) {
+        return None;
+    }
+    let hidden = token.keys_without_certificate().unwrap_or_default();
+    let ids: Vec<String> = hidden.iter().map(ToString::to_string).collect();
+    let found = format!(
+        "private keys that Java does not show, because no certificate has their CKA_ID: {}",
+        ids.join(", ")
+    );
+    let next = "`strongroom key list` names them to their owner; keytool -importcert puts a certificate beside a key.";
+    (!ids.is_empty()).then(|| Finding::look(check, found, next))
+}
+
+/// Checks the newest backup, and whether it is as young as the schedule wants.
+pub fn backups(check: String, token: &Token, now: SystemTime) -> Finding {
+    let folder = folder_of(token, None);
+    let (schedule, newest) = match (token.schedule(), token.newest_backup(&folder, now)) {
+        (Ok(schedule), Ok(newest)) => (schedule, newest),
+        (Err(error), _) | (_, Err(error)) => return unreadable(check, &folder.display().to_string(), error),
+    };
+    let ahead = newest.ahead.map(|file| file.path.display().to_string());
+    let Some(newest) = newest.file else {
+        if let Some(ahead) = ahead {
+            return Finding::look(check, format!("all are of the future, such as {ahead}"), CLOCK);
+        }
+        let found = format!("none in {}", folder.display());
+        let next = match schedule {
+            Some(_) => "`strongroom backup create --scheduled` makes the first; a timer has to run it.",
+            None => {
+                "`strongroom backup create` makes one, `strongroom backup schedule` sees to the next ones."
+            }
+        };
+        return Finding::look(check, found, next);
+    };
+    let made = format!("the last of {}", newest.header.made);
+    let age = newest.header.made_at().and_then(|made| now.duration_since(made).ok()).unwrap_or_default();
+    if !newest.is_intact() {
+        return Finding::wrong(
+            check,
+            format!("{made} is damaged"),
+            "`strongroom backup create` makes another one.",
+        );
+    }
+    match schedule {
+        // Twice the interval: a timer may be late, and a host asleep.
+        Some(schedule) if age > schedule.every() * 2 => Finding::wrong(
+            check,
+            format!("every {} hours, and {made}", schedule.every_hours),
+            "Look at the timer (`systemctl status strongroom-backup.timer`); `strongroom backup create --scheduled` \
+             makes one now.",
+        ),
+        schedule => {
+            let every = schedule.map(|schedule| format!("every {} hours", schedule.every_hours));
+            let found = format!("{}, {made}", every.as_deref().unwrap_or("not scheduled"));
+            match ahead {
+                Some(ahead) => Finding::look(check, format!("{found}; of the future: {ahead}"), CLOCK),
+                None => Finding::ok(check, found),
+            }
+        }
+    }
+}
+
+/// What to do about a backup of the future.
+const CLOCK: &str = "The clock was wrong when it was made, or is now (`timedatectl`). Such a backup is never removed by itself.";
+
+fn unreadable(check: String, folder: &str, error: Error) -> Finding {
+    let next = "Run this as the user who makes the backups.";
+    Finding::look(check, format!("{folder} cannot be read ({})", error.name()), next)
+}

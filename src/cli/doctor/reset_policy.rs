@@ -1,0 +1,19 @@
+//! What the token's reset policy allows officers to do.
+
+use super::Finding;
+use strongroom_model::config::ResetPolicy;
+use strongroom_token::Token;
+
+/// Never a warning: the policy cannot be changed after the token is made.
+pub fn allows(check: String, token: &Token) -> Option<Finding> {
+    let found = match token.reset_policy().ok()? {
+        ResetPolicy::Keeps => "keeps: any one officer can give a user a new password, and then use that user's keys".to_owned(),
+        ResetPolicy::Quorum { threshold } => format!(
+            "quorum of {threshold}: that many officers together can give a user a new password, and then use that user's keys"
+        ),
+        ResetPolicy::Destroys => {
+            "destroys: any one officer can give a user a new password, which destroys that user's private keys".to_owned()
+        }
+    };
+    Some(Finding::ok(check, found))
+}

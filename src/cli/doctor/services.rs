@@ -1,0 +1,69 @@
+//! Slots whose tokens are at a service: whether this account reaches them, and what is about to expire.
+
+use super::Finding;
+use crate::certificate::expiry;
+use crate::context::unreached;
+use crate::hosts;
+use crate::output::Failure;
+use std::time::SystemTime;
+use strongroom_client::admin::{Session, Unreached};
+use strongroom_model::config::RemoteSlot;
+
+pub fn service(slot: &RemoteSlot) -> Vec<Finding> {
+    if slot.is_at_hosts() { at_hosts(slot) } else { at_socket(slot) }
+}
+
+/// This client's own enrolment, if it is about to expire. Once it has, the hosts refuse the client, which is reported as wrong.
+fn expiring_enrolment(slot: &RemoteSlot) -> Option<Finding> {
+    let found = expiry::warning(&[expiry::enrolment(slot).ok()??], SystemTime::now())?;
+    Some(Finding::look(format!("slot {}: enrolment", slot.id), found, expiry::RENEW_CLIENT))
+}
+
+/// The token's public certificates that have expired or soon will.
+fn expiring_certificates(slot: &RemoteSlot, session: &Session) -> Option<Finding> {
+    let now = SystemTime::now();
+    let found = expiry::warning(&expiry::list_certificates(session, &[], now).ok()?, now)?;
+    Some(Finding::look(format!("slot {}: certificates", slot.id), found, expiry::RENEW_CERTIFICATE))
+}
+
+/// Programs work as long as one host answers.
+fn at_hosts(slot: &RemoteSlot) -> Vec<Finding> {
+    let answers = hosts::ask(slot);
+    let answering =
+        answers.iter().find(|(_, answer)| answer.is_ok()).map(|(address, _)| slot.only_at(address));
+    let one_answers = answering.is_some();
+    let session = answering.and_then(|host| Session::connect(&host).ok());
+    let certificates = session.and_then(|session| expiring_certificates(slot, &session));
+    let finding = |(address, answer): (_, Result<hosts::Answering, Failure>)| {
+        let name = format!("slot {}: {address}", slot.id);
+        match answer.and_then(|host| host.trouble().map_or(Ok(host), Err)).map_err(|why| why.words()) {
+            Ok(host) => Finding::ok(name, format!("answers in {:.2} ms", host.milliseconds())),
+            Err((found, next)) if one_answers => Finding::look(name, found, next),
+            Err((found, next)) => Finding::wrong(name, found, next),
+        }
+    };
+    answers.into_iter().map(finding).chain(expiring_enrolment(slot)).chain(certificates).collect()
+}
+
+fn at_socket(slot: &RemoteSlot) -> Vec<Finding> {
+    let name = format!("slot {}: service", slot.id);
+    let answers = Finding::ok(&name, format!("answers at {}", slot.place()));
+    match Session::connect(slot) {
+        Ok(session) => [answers].into_iter().chain(expiring_certificates(slot, &session)).collect(),
+        // Programs can use a service that does not know the command.
+        Err(Unreached::Older) => vec![answers],
+        Err(why) => {
+            let (found, next) = unreached(slot, &why).words();
+            vec![Finding::wrong(name, found, next)]
+        }
+    }
+}
+
+/// Programs that may connect to this host's service, and could also reach its tokens' files.
+#[cfg(unix)]
+pub fn walls(config: &strongroom_model::config::Config) -> Vec<Finding> {
+    use crate::serve::walls::{self, Breach};
+    let breaches = walls::breaches(config).into_iter();
+    let found = |breach: &Breach| format!("programs that may connect can write to {}, too", breach.path);
+    breaches.map(|breach| Finding::wrong("service", found(&breach), format!("{}.", breach.mend()))).collect()
+}

@@ -1,0 +1,123 @@
+//! Output files. [`create_new`] never overwrites one. A [`Draft`] replaces one as a whole or not at all: whoever had it keeps
+//! the last good copy if the disk is full.
+
+use crate::output::Failure;
+use crate::system::{self, real_path};
+use std::fs::{File, OpenOptions};
+use std::io::{self, ErrorKind, Write};
+use std::path::{Path, PathBuf};
+use strongroom_base::path::folder_of;
+use tempfile::{Builder, NamedTempFile};
+
+/// What a file holds, which decides the permissions of a new one.
+#[derive(Clone, Copy)]
+pub enum Contents {
+    /// Public keys, certificates, requests, signatures and ciphertexts: the umask decides.
+    Public,
+    /// Only the owner may read the file.
+    Secret,
+}
+
+impl Contents {
+    fn options(self) -> OpenOptions {
+        match self {
+            Contents::Public => OpenOptions::new().write(true).clone(),
+            Contents::Secret => system::private_file(),
+        }
+    }
+}
+
+/// Creates a file that must not exist yet.
+pub fn create_new(path: &Path, contents: Contents) -> Result<File, Failure> {
+    contents.options().create_new(true).open(path).map_err(|error| unwritable(path, &error))
+}
+
+/// Writes a file that must not exist yet. After an error no partial file stays, so the command can be repeated.
+pub fn write_new(path: &Path, contents: Contents, bytes: &[u8]) -> Result<(), Failure> {
+    let mut file = create_new(path, contents)?;
+    let written = file.write_all(bytes).and_then(|()| file.sync_all());
+    drop(file);
+    written.map_err(|error| {
+        let _ = std::fs::remove_file(path);
+        unwritable(path, &error)
+    })
+}
+
+/// Explains why an output file could not be written.
+pub fn unwritable(path: &Path, error: &io::Error) -> Failure {
+    let name = path.display();
+    if path.is_dir() {
+        return Failure::new(format!("{name} is a folder.")).next("name a file in it.");
+    }
+    match error.kind() {
+        ErrorKind::AlreadyExists => Failure::new(format!("{name} exists already, and was not overwritten."))
+            .next("name another file with --out, or remove that one first."),
+        ErrorKind::NotFound => Failure::new(format!("{name} cannot be written: its folder does not exist."))
+            .next("create the folder, or name another file."),
+        _ => Failure::new(format!("{name}: {error}.")).next("name a file you can write."),
+    }
+}
+
+pub enum Draft {
+    /// Beside the file, which it replaces in the end.
+    Beside(NamedTempFile, PathBuf),
+    /// The place itself: a device or a pipe, or a file in a folder that nothing can be added to.
+    Itself(File),
+}
+
+impl Draft {
+    /// A draft of a file with [`Contents::Secret`].
+    pub fn new(path: &Path) -> io::Result<Draft> {
+        Draft::with_contents(path, Contents::Secret)
+    }
+
+    /// A file that exists keeps its owner and its permissions, whatever the new contents are.
+    pub fn with_contents(path: &Path, contents: Contents) -> io::Result<Draft> {
+        let path = real_path(path).unwrap_or_else(|_| path.to_owned());
+        let before = std::fs::metadata(&path).ok();
+        let itself = || contents.options().create(true).truncate(true).open(&path);
+        if before.as_ref().is_some_and(|before| !before.is_file()) {
+            return itself().map(Draft::Itself);
+        }
+        // Replacing a file takes only the right to write to its folder. Here it takes the right to write the file, too.
+        if before.is_some() {
+            OpenOptions::new().write(true).open(&path)?;
+        }
+        // The draft of an existing file is private until it has that file's permissions.
+        let initially = if before.is_some() { Contents::Secret } else { contents };
+        let create = |path: &Path| initially.options().create_new(true).open(path);
+        let Ok(draft) = Builder::new().prefix(".strongroom-").make_in(folder_of(&path), create) else {
+            return itself().map(Draft::Itself);
+        };
+        if let Some(before) = before
+            && !system::inherit(draft.as_file(), &before)?
+        {
+            return itself().map(Draft::Itself);
+        }
+        Ok(Draft::Beside(draft, path))
+    }
+
+    /// Puts the file in its place.
+    pub fn keep(self) -> io::Result<()> {
+        match self {
+            Draft::Beside(draft, path) => {
+                draft.as_file().sync_all()?;
+                system::replace(draft, &path)
+            }
+            Draft::Itself(_) => Ok(()),
+        }
+    }
+}
+
+impl Write for Draft {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        match self {
+            Draft::Beside(draft, _) => draft.write(bytes),
+            Draft::Itself(file) => file.write(bytes),
+        }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

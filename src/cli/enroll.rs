@@ -1,0 +1,286 @@
+//! `strongroom enroll`: makes this machine a client of a token on other hosts.
+
+pub mod checksum;
+mod files;
+mod pasted;
+
+use crate::context::{Context, Options, unreached};
+use crate::output::{Answer, Failure, Outcome, notice, quoted, tell};
+use crate::system::usual_configuration;
+use crate::{Run, hosts};
+use checksum::Verdict;
+use files::{Plan, unwritten, write_key};
+use pasted::Line;
+use serde_json::json;
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use strongroom_base::error::Error;
+use strongroom_base::path::folder_of;
+use strongroom_client::admin::Unreached;
+use strongroom_client::transport::identity::Identity;
+use strongroom_client::transport::tls::{Distrust, PublicKey};
+use strongroom_model::config::{Address, Config, MOST_HOSTS, RemoteSlot};
+
+/// Make this machine a client of a token on other hosts.
+///
+/// Makes a key here, gets its certificate, and adds the slot to the configuration: the one that --config names or the library
+/// finds, else /etc/strongroom/config.toml for root and ~/.config/strongroom/config.toml for others.
+#[derive(clap::Args)]
+#[group(skip)]
+#[command(group = clap::ArgGroup::new("what").required(true).args(["line", "update", "trust"]))]
+pub struct Enroll {
+    /// The line that `strongroom serve enroll` printed on one of the hosts, or - to read it from standard input. It may be
+    /// wrapped, quoted, or surrounded by other text.
+    line: Vec<String>,
+    /// Reach the hosts at these addresses instead of those in the line, such as behind NAT.
+    #[arg(long, value_name = "HOST:PORT,…", value_delimiter = ',', value_parser = address, conflicts_with_all = ["update", "trust"])]
+    hosts: Vec<Address>,
+    /// Learn the keys of the cluster's present hosts instead: after one was added or removed.
+    #[arg(long)]
+    update: bool,
+    /// Trust exactly the hosts in this line of `strongroom serve host-key` instead: after a host's key was renewed. - reads it
+    /// from standard input.
+    #[arg(long, value_name = "LINE", num_args = 1..)]
+    trust: Vec<String>,
+    /// With --trust: even if no host answers with these keys now.
+    #[arg(long, conflicts_with_all = ["line", "update"])]
+    force: bool,
+    /// Use the machine's configuration, which services read, even if this account has its own: /etc/strongroom/config.toml, or
+    /// on Windows %ProgramData%\Strongroom\config.toml.
+    #[arg(long)]
+    machine: bool,
+}
+
+impl Run for Enroll {
+    fn run(&self, context: &mut Context) -> Outcome {
+        if !self.machine {
+            return self.run_in(context);
+        }
+        if context.options.config.is_some() {
+            return Err(
+                Failure::usage("--machine and --config both name a configuration.").next("leave one out.")
+            );
+        }
+        let config = Some(machine_configuration()?);
+        self.run_in(&mut Context::new(Options { config, ..context.options.clone() }))
+    }
+}
+
+#[cfg(unix)]
+fn machine_configuration() -> Result<PathBuf, Failure> {
+    Ok("/etc/strongroom/config.toml".into())
+}
+
+#[cfg(windows)]
+fn machine_configuration() -> Result<PathBuf, Failure> {
+    crate::windows::machine::prepare()
+}
+
+pub fn address(text: &str) -> Result<Address, &'static str> {
+    Address::tls(text.strip_prefix("tls:").unwrap_or(text))
+        .ok_or("a host and its port are needed, such as hsm-a:9466")
+}
+
+/// Checks that a slot can have these hosts.
+pub fn check_host_list(hosts: &[Address]) -> Result<(), Failure> {
+    if hosts.len() > MOST_HOSTS || (1..hosts.len()).any(|index| hosts[..index].contains(&hosts[index])) {
+        return Err(Failure::usage(format!("A client has at most {MOST_HOSTS} hosts, and each once."))
+            .next("name them with --hosts."));
+    }
+    Ok(())
+}
+
+const NAME_THE_HOSTS: &str =
+    "copy all of the line again, or name the addresses with --hosts. The line is still valid.";
+
+impl Enroll {
+    fn run_in(&self, context: &mut Context) -> Outcome {
+        if !self.trust.is_empty() {
+            return trust(context, pasted::host_keys(&pasted::text(&self.trust)?)?, self.force);
+        }
+        if self.update {
+            return update(context);
+        }
+        let mut line = pasted::invitation(&pasted::text(&self.line)?)?;
+        let unconfirmed = match self.hosts.is_empty() {
+            true => unconfirmed_hosts(&line)?,
+            false => {
+                line.invitation.hosts.clone_from(&self.hosts);
+                0
+            }
+        };
+        check_host_list(&line.invitation.hosts)?;
+        let file = context.options.config.clone().unwrap_or_else(usual_configuration);
+        let plan = Plan::prepare(&file, context.options.slot, &line.invitation)?;
+        for host in &line.invitation.hosts[..unconfirmed] {
+            line.invitation.probe(host).map_err(|error| {
+                Failure::new(format!(
+                    "No host answers at {host}, so this address may have a typo, or it was cut: {error}."
+                ))
+                .next(NAME_THE_HOSTS)
+            })?;
+        }
+        let (slot, identity) = (plan.slot.clone(), accept(&line, &plan.slot)?);
+        let written = plan.write(&identity)?;
+        for host in line.invitation.hosts.iter().filter(|host| !slot.service.contains(host)) {
+            notice(format!(
+                "Warning: slot {} does not use {host}. Add it to `service` in {}.",
+                slot.id,
+                file.display()
+            ));
+        }
+        Ok(self.answer(context, &file, &slot, &written))
+    }
+
+    fn answer(&self, context: &Context, file: &Path, slot: &RemoteSlot, written: &files::Written) -> Answer {
+        let (id, config, key) = (slot.id, file.display().to_string(), written.key.display().to_string());
+        // An answer repeats the options that were typed by itself.
+        let mut options = String::new();
+        if self.machine && Config::place().as_deref() != Some(file) {
+            options += &format!(" --config {}", quoted(file));
+        }
+        if id != 0 && context.options.slot.is_none() {
+            options += &format!(" --slot {id}");
+        }
+        let sentence = format!(
+            "This machine is a client of the token at {}: slot {id} in {config}.\nIts key is in {key}. Programs must be able \
+             to read that file when they start.\nNext: `strongroom serve status{options}` shows the hosts.",
+            slot.place()
+        );
+        let hosts: Vec<String> = slot.service.iter().map(ToString::to_string).collect();
+        let answer = Answer::done(
+            sentence,
+            json!({ "slot": id, "configuration": config, "identity": key, "hosts": hosts }),
+        );
+        let Some(previous) = written.previous_key.as_ref().map(|path| path.display().to_string()) else {
+            return answer;
+        };
+        notice(format!(
+            "Warning: slot {id} was enrolled already, and its programs are now the new client. The previous key is in \
+             {previous}: delete it if you do not need it. To have both clients, use another --slot or --config."
+        ));
+        answer.with("previous_identity", previous.into())
+    }
+}
+
+/// How many of the line's first hosts must answer before it is used, because no checksum confirms their addresses.
+///
+/// Scripts may replace addresses, which no checksum can tell from a typo. A mistyped address does not answer.
+fn unconfirmed_hosts(line: &Line) -> Result<usize, Failure> {
+    let count = line.invitation.hosts.len();
+    match line.verdict {
+        Verdict::OtherAddresses(printed) if count < printed => Err(Failure::usage(format!(
+            "This line has only {count} of the {printed} hosts that it was printed with: it was cut."
+        ))
+        .next(NAME_THE_HOSTS)),
+        Verdict::OtherAddresses(_) => {
+            tell(
+                "strongroom: Warning: the addresses do not match the line's checksum. They were replaced, or have a typo, so \
+                 each must answer.\n",
+            );
+            Ok(count)
+        }
+        _ => Ok(line.has_uncertain_start.into()),
+    }
+}
+
+/// Uses up the invitation.
+fn accept(line: &Line, slot: &RemoteSlot) -> Result<Identity, Failure> {
+    let another = "get a new one: `strongroom serve enroll` on one of the hosts.";
+    let or_typo = if line.verdict == Verdict::Unchecked { " It may also have a typo." } else { "" };
+    let slot = RemoteSlot { service: line.invitation.hosts.clone(), ..slot.clone() };
+    line.invitation.accept().map_err(|why| match why {
+        Unreached::Refused(Error::PinIncorrect) => {
+            Failure::new(format!("This line was used already, or another one took its place.{or_typo}")).next(another)
+        }
+        Unreached::Refused(Error::PinExpired) => Failure::new("This line is too old.").next(another),
+        Unreached::NoService(ref error) if matches!(Distrust::of(error), Some(Distrust::UnknownHost)) => unreached(&slot, &why)
+            .next(format!("include the address of the host that printed the line. If its key was renewed, {another}{or_typo}")),
+        why => unreached(&slot, &why),
+    })
+}
+
+/// Believes from now on the hosts that all of the slot's hosts name which answer. So a removed host cannot name itself, as long
+/// as another one answers, too.
+fn update(context: &mut Context) -> Outcome {
+    let (slot, path) = &enrolled_slot(context)?;
+    let (mut lists, mut failure, mut is_current) = (Vec::new(), None, false);
+    for (_, answer) in hosts::ask(slot) {
+        let trouble = match answer {
+            // A host that is cut off has an old list, which may still keep a removed host from naming itself.
+            Ok(answer) => {
+                let trouble = answer.trouble();
+                lists.push(answer.hosts.keys);
+                trouble
+            }
+            Err(why) => Some(why),
+        };
+        is_current |= trouble.is_none();
+        failure = failure.or(trouble);
+    }
+    let named = lists.first().into_iter().flatten().filter(|key| lists.iter().all(|list| list.contains(key)));
+    let hosts: Vec<_> = named.copied().collect();
+    if hosts.is_empty() || !is_current {
+        let apart = Failure::new("The slot's hosts have no member of their cluster in common.");
+        return Err(failure.unwrap_or(apart.next("take a removed host out of `service` first.")));
+    }
+    let (count, added, removed) = replace_hosts(path, hosts)?;
+    let sentence = format!(
+        "This client believes the cluster's present hosts: {count} in all, {added} new, {removed} no longer.\nNext: name them \
+         in `service` of slot {}, and restart the programs.",
+        slot.id
+    );
+    Ok(Answer::done(sentence, json!({ "hosts": count, "added": added, "removed": removed })))
+}
+
+/// Trusts the keys that an operator carried here. They cannot be learnt from a host: whoever has the old key could name
+/// others.
+fn trust(context: &mut Context, hosts: Vec<PublicKey>, force: bool) -> Outcome {
+    let (slot, path) = &enrolled_slot(context)?;
+    if !force && !is_answered_by(slot, path, &hosts)? {
+        return Err(Failure::new(format!(
+            "No host at {} has one of these keys and knows this client. Nothing was changed.",
+            slot.place()
+        ))
+        .next("check the line and --slot. If the host is down, or another machine answers at its address, add --force."));
+    }
+    let (count, added, removed) = replace_hosts(path, hosts)?;
+    let sentence = format!(
+        "This client trusts {count} host key(s): {added} new, {removed} removed.\nNext: restart the programs that use slot {}.",
+        slot.id
+    );
+    Ok(Answer::done(sentence, json!({ "hosts": count, "added": added, "removed": removed })))
+}
+
+/// Whether a host with one of these keys accepts this client. The line of another token would cut the client off.
+fn is_answered_by(slot: &RemoteSlot, path: &Path, hosts: &[PublicKey]) -> Result<bool, Failure> {
+    let mut identity = read(path)?;
+    identity.hosts = hosts.to_vec();
+    let mut trial = tempfile::NamedTempFile::new_in(folder_of(path)).map_err(unwritten(path))?;
+    trial.write_all(identity.text().as_bytes()).map_err(unwritten(path))?;
+    let slot = RemoteSlot { identity: Some(trial.path().to_owned()), ..slot.clone() };
+    Ok(hosts::ask(&slot).into_iter().any(|(_, answer)| answer.is_ok()))
+}
+
+/// The chosen slot, and the file with this client's key for it.
+fn enrolled_slot(context: &mut Context) -> Result<(RemoteSlot, PathBuf), Failure> {
+    let slot = context.remote_slot()?.and_then(|slot| slot.identity.clone().map(|path| (slot, path)));
+    slot.ok_or_else(|| {
+        Failure::new(format!("The token of slot {} is not on other hosts.", context.slot_id()))
+            .next("name the slot with --slot; `strongroom slot list` shows them.")
+    })
+}
+
+fn read(path: &Path) -> Result<Identity, Failure> {
+    Identity::read(path).map_err(|error| Failure::new(format!("{error}.")))
+}
+
+/// Writes other host keys into the client's file. Returns how many there are, how many are new, and how many are gone.
+fn replace_hosts(path: &Path, hosts: Vec<PublicKey>) -> Result<(usize, usize, usize), Failure> {
+    let mut identity = read(path)?;
+    let added = hosts.iter().filter(|key| !identity.hosts.contains(key)).count();
+    let removed = identity.hosts.iter().filter(|key| !hosts.contains(key)).count();
+    identity.hosts = hosts;
+    write_key(path, &identity)?;
+    Ok((identity.hosts.len(), added, removed))
+}

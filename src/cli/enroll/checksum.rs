@@ -1,0 +1,100 @@
+//! The checksums of enrolment lines and `--trust` lines. They detect accidents, not tampering.
+//!
+//! Released clients accept no further field in an enrolment line, but treat its code as opaque. So the checksums are part of it:
+//!
+//! | bytes of the code | content |
+//! |---|---|
+//! | 0 to 2 | the address checksum: 4 bits for the number of hosts, and 20 bits of a hash of their addresses |
+//! | 3 to 12 | 80 random bits |
+//! | 13 to 15 | the secret checksum: a hash of the code's other bytes, the slot and the host's key |
+//!
+//! An older host's code is all random, and matches neither. Damage to one part of a new line leaves the other checksum valid,
+//! which tells it from an old line.
+
+use base64::Engine;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use strongroom_client::transport::enrolment::Invitation;
+use strongroom_client::transport::tls::PublicKey;
+use strongroom_crypto::Hash;
+use strongroom_model::config::Address;
+
+const LENGTH: usize = 3;
+const SECRET_CHECKSUM_AT: usize = 13;
+
+/// What the checksums say about an invitation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    Intact,
+    /// It has no checksums, or both parts are damaged.
+    Unchecked,
+    /// The slot or the secret has changed.
+    Mistyped,
+    /// Only the addresses have changed. It was printed with this number of them.
+    OtherAddresses(usize),
+}
+
+fn hash(parts: &[&[u8]]) -> [u8; LENGTH] {
+    let digest = Hash::Sha256.digest(&parts.concat());
+    [digest[0], digest[1], digest[2]]
+}
+
+fn address_checksum(hosts: &[Address]) -> [u8; LENGTH] {
+    let list: Vec<String> = hosts.iter().map(Address::to_string).collect();
+    let [first, second, third] = hash(&[b"addresses ", list.join(",").as_bytes()]);
+    [(hosts.len().saturating_sub(1) as u8) << 4 | first & 0xf, second, third]
+}
+
+fn secret_checksum(Invitation { slot, code, host, .. }: &Invitation) -> [u8; LENGTH] {
+    hash(&[b"secret ", &code[..SECRET_CHECKSUM_AT], &slot.to_be_bytes(), host])
+}
+
+/// Overwrites a part of a random code with the checksums.
+pub fn add(invitation: &mut Invitation) {
+    invitation.code[..LENGTH].copy_from_slice(&address_checksum(&invitation.hosts));
+    let checksum = secret_checksum(invitation);
+    invitation.code[SECRET_CHECKSUM_AT..].copy_from_slice(&checksum);
+}
+
+/// Whether the address checksum and the secret checksum are valid.
+fn validity(invitation: &Invitation) -> (bool, bool) {
+    (
+        invitation.code[..LENGTH] == address_checksum(&invitation.hosts),
+        invitation.code[SECRET_CHECKSUM_AT..] == secret_checksum(invitation),
+    )
+}
+
+pub fn verify(invitation: &Invitation) -> Verdict {
+    match validity(invitation) {
+        (true, true) => Verdict::Intact,
+        (true, false) => Verdict::Mistyped,
+        (false, true) => Verdict::OtherAddresses(usize::from(invitation.code[0] >> 4) + 1),
+        (false, false) if has_typo_in_both_parts(invitation) => Verdict::Mistyped,
+        (false, false) => Verdict::Unchecked,
+    }
+}
+
+/// Whether one typo explains that both checksums are invalid: one in the address checksum itself, or two exchanged characters
+/// at a border between the parts.
+fn has_typo_in_both_parts(invitation: &Invitation) -> bool {
+    let mut corrected = invitation.clone();
+    corrected.code[..LENGTH].copy_from_slice(&address_checksum(&invitation.hosts));
+    let line = invitation.to_string();
+    let after_checksum = line.len() - super::pasted::SECRET_CHARACTERS + LENGTH * 8 / 6;
+    let borders = line.find('/').into_iter().flat_map(|slash| [slash, slash + 1]).chain([after_checksum]);
+    let exchanged = borders.filter_map(|border| {
+        let mut characters: Vec<char> = line.chars().collect();
+        characters.swap(border - 1, border);
+        Invitation::parse(&String::from_iter(characters))
+    });
+    exchanged.chain([corrected]).any(|invitation| validity(&invitation) == (true, true))
+}
+
+/// `keys:CHECKSUM:KEY,KEY`. The checksum comes first, so that a line cannot lose it by being cut.
+pub fn trust_line(keys: &[PublicKey]) -> String {
+    let encoded: Vec<String> = keys.iter().map(|key| BASE64_URL_SAFE_NO_PAD.encode(key)).collect();
+    format!("keys:{}:{}", of_keys(keys), encoded.join(","))
+}
+
+pub fn of_keys(keys: &[PublicKey]) -> String {
+    hash(&[b"keys ", &keys.concat()]).iter().map(|byte| format!("{byte:02x}")).collect()
+}

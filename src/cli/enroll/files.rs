@@ -1,0 +1,254 @@
+//! The files of an enrolment: the client's key, and the slot in the configuration.
+//!
+//! An invitation works once, so [`Plan::prepare`] does everything that can fail before it is used. No key is ever lost.
+
+use crate::draft::Draft;
+use crate::output::{Failure, tell};
+use crate::system::ADMINISTRATOR;
+use std::fs::{File, OpenOptions, TryLockError};
+use std::io::{self, ErrorKind, Seek, Write};
+use std::path::{Path, PathBuf};
+use strongroom_base::path::folder_of;
+use strongroom_client::transport::enrolment::Invitation;
+use strongroom_client::transport::identity::Identity;
+use strongroom_model::config::{Config, RemoteSlot, read_small};
+use tempfile::NamedTempFile;
+
+/// More than a key file needs for a large cluster. Writing it first shows that the disk has room.
+const RESERVED_BYTES: usize = 8 << 10;
+
+/// An enrolment that is ready to be written. Dropping it leaves the files as they were.
+pub struct Plan {
+    file: PathBuf,
+    pub slot: RemoteSlot,
+    key: NamedTempFile,
+    change: Change,
+    _lock: Option<File>,
+}
+
+enum Change {
+    AddSlot {
+        /// The configuration's present content.
+        before: Vec<u8>,
+        /// A configuration without slots means one local slot, which must then be written out.
+        keeps_usual_slot: bool,
+        /// A copy of the new configuration, which has been validated and holds the room for the change.
+        trial: NamedTempFile,
+    },
+    /// The configuration has the slot, and its key file gets a new key.
+    ReplaceKey { path: PathBuf, backup: Option<NamedTempFile> },
+}
+
+/// The files that an enrolment has written.
+pub struct Written {
+    pub key: PathBuf,
+    /// Where the key is that this slot had before.
+    pub previous_key: Option<PathBuf>,
+}
+
+pub fn unwritten(path: &Path) -> impl Fn(io::Error) -> Failure {
+    move |error| {
+        let next = match error.kind() {
+            ErrorKind::StorageFull | ErrorKind::QuotaExceeded => "make room on the disk.".into(),
+            _ => format!("run this as {ADMINISTRATOR}, or name a configuration of your own with --config."),
+        };
+        Failure::new(format!("{} cannot be written: {error}.", path.display())).next(next)
+    }
+}
+
+impl Plan {
+    /// `wanted`: the slot's number on this machine, if the user chose one.
+    pub fn prepare(file: &Path, wanted: Option<u64>, invitation: &Invitation) -> Result<Plan, Failure> {
+        std::fs::create_dir_all(folder_of(file)).map_err(unwritten(file))?;
+        let _lock = lock(folder_of(file));
+        let exists = file.try_exists().map_err(unwritten(file))?;
+        let config = if exists { Config::read(file) } else { Config::usual() }.map_err(|_| {
+            Failure::new("The configuration cannot be used.")
+                .next("correct it, or name another with --config.")
+        })?;
+        let is_same = |slot: &&RemoteSlot| {
+            let has_host = invitation.hosts.iter().any(|host| slot.service.contains(host));
+            has_host && slot.theirs == invitation.slot && wanted.is_none_or(|id| id == slot.id)
+        };
+        let (slot, change) = match config.remote.iter().find(is_same) {
+            Some(slot @ RemoteSlot { identity: Some(path), .. }) => (slot.clone(), replace_key(path)?),
+            _ => add_slot(file, &config, wanted, invitation)?,
+        };
+        let path = slot.identity.as_deref().unwrap_or(file);
+        let key = temporary(path, &[b'\n'; RESERVED_BYTES]).map_err(unwritten(path))?;
+        Ok(Plan { file: file.to_owned(), slot, key, change, _lock })
+    }
+
+    pub fn write(self, identity: &Identity) -> Result<Written, Failure> {
+        let Plan { file, mut slot, mut key, change, _lock } = self;
+        match change {
+            Change::ReplaceKey { path, backup } => {
+                // That frees the reserved room.
+                drop(key);
+                let stem = format!("{}-previous", path.file_stem().unwrap_or_default().to_string_lossy());
+                let previous_key = backup.map(|backup| keep_as_new(backup, key_names(&path, &stem)));
+                let previous_key = previous_key.transpose().map_err(unwritten(&path))?;
+                write_key(&path, identity)?;
+                Ok(Written { key: path, previous_key })
+            }
+            Change::AddSlot { before, keeps_usual_slot, trial } => {
+                let planned = slot.identity.take().unwrap_or_default();
+                overwrite(key.as_file_mut(), identity.text().as_bytes()).map_err(unwritten(&planned))?;
+                let stem = planned.file_stem().unwrap_or_default().to_string_lossy();
+                let key = keep_as_new(key, key_names(&file, &stem)).map_err(unwritten(&planned))?;
+                slot.identity = Some(key.clone());
+                let addition = slot_text(&slot, keeps_usual_slot);
+                drop(trial);
+                append(&file, &encoded_like(&before, &addition)).map_err(|error| {
+                    Failure::new(format!(
+                        "This machine is enrolled, but {} cannot be written: {error}.",
+                        file.display()
+                    ))
+                    .next(format!("add these lines to it:\n{addition}"))
+                })?;
+                Ok(Written { key, previous_key: None })
+            }
+        }
+    }
+}
+
+/// Makes enrolments in one folder take turns, so that they choose different slots. `None` where locks do not work.
+fn lock(folder: &Path) -> Option<File> {
+    let file = match cfg!(windows) {
+        // Windows does not lock folders.
+        true => OpenOptions::new().write(true).create(true).truncate(false).open(folder.join("enroll.lock")),
+        false => File::open(folder),
+    };
+    let file = file.ok()?;
+    if let Err(TryLockError::WouldBlock) = file.try_lock() {
+        tell(format_args!("Waiting for another enrolment in {}.\n", folder.display()));
+        file.lock().ok()?;
+    }
+    Some(file)
+}
+
+fn replace_key(path: &Path) -> Result<Change, Failure> {
+    let backup = match OpenOptions::new().write(true).open(path).and_then(|_| read_small(path)) {
+        Err(error) if error.kind() == ErrorKind::NotFound => None,
+        read => Some(read.and_then(|key| temporary(path, &key)).map_err(unwritten(path))?),
+    };
+    Ok(Change::ReplaceKey { path: path.to_owned(), backup })
+}
+
+fn add_slot(
+    file: &Path,
+    config: &Config,
+    wanted: Option<u64>,
+    invitation: &Invitation,
+) -> Result<(RemoteSlot, Change), Failure> {
+    let keeps_usual_slot =
+        cfg!(unix) && config.has_usual_slot && config.slots.iter().any(|slot| slot.path.exists());
+    let local =
+        config.slots.iter().filter(|_| keeps_usual_slot || !config.has_usual_slot).map(|slot| slot.id);
+    let used: Vec<u64> = local.chain(config.remote.iter().map(|slot| slot.id)).collect();
+    let id = wanted.or_else(|| (0..).find(|id| !used.contains(id))).unwrap_or_default();
+    if used.contains(&id) || id > i32::MAX as u64 {
+        return Err(Failure::new(format!("{} cannot have another slot {id}.", file.display()))
+            .next("leave --slot out, or name another one."));
+    }
+    // Another slot may name a file that is missing at the moment.
+    let is_named = |path: &PathBuf| {
+        let mut named = config.remote.iter().filter_map(|slot| slot.identity.as_deref());
+        named.any(|named| named.file_name() == path.file_name())
+    };
+    let identity = key_names(file, &format!("client-{id}"))
+        .find(|path| !is_named(path) && path.symlink_metadata().is_err());
+    let slot = RemoteSlot {
+        id,
+        service: invitation.hosts.clone(),
+        account: None,
+        identity,
+        theirs: invitation.slot,
+    };
+    let before = match OpenOptions::new().append(true).open(file).and_then(|_| read_small(file)) {
+        // A symbolic link may lead to another folder.
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            let target = std::fs::read_link(file).map_or(file.to_owned(), |link| folder_of(file).join(link));
+            temporary(&target, &[]).map(|_| Vec::new())
+        }
+        read => read,
+    };
+    let before = before.map_err(unwritten(file))?;
+    let after = [&before[..], &encoded_like(&before, &slot_text(&slot, keeps_usual_slot))].concat();
+    let trial = temporary(file, &after).map_err(unwritten(file))?;
+    if Config::read(trial.path()).is_err() {
+        return Err(Failure::new(format!(
+            "{} would be invalid with another [[slot]] at its end.",
+            file.display()
+        ))
+        .next("write each of its slots as [[slot]], or name another configuration with --config."));
+    }
+    Ok((slot, Change::AddSlot { before, keeps_usual_slot, trial }))
+}
+
+/// `STEM.pem`, `STEM-2.pem` and so on, in the folder of `beside`.
+fn key_names(beside: &Path, stem: &str) -> impl Iterator<Item = PathBuf> {
+    let numbered = (2..u32::MAX).map(move |number| format!("{stem}-{number}.pem"));
+    std::iter::once(format!("{stem}.pem")).chain(numbered).map(move |name| folder_of(beside).join(name))
+}
+
+/// A file with this content in the folder of `beside`. Only its owner may read it.
+fn temporary(beside: &Path, content: &[u8]) -> io::Result<NamedTempFile> {
+    let mut file = tempfile::Builder::new().prefix(".strongroom-").tempfile_in(folder_of(beside))?;
+    overwrite(file.as_file_mut(), content).map(|()| file)
+}
+
+fn overwrite(file: &mut File, content: &[u8]) -> io::Result<()> {
+    file.rewind()?;
+    file.write_all(content)?;
+    file.set_len(content.len() as u64)?;
+    file.sync_all()
+}
+
+/// Gives a file the first of these names that is free. The test and the renaming are one atomic step.
+fn keep_as_new(mut file: NamedTempFile, names: impl Iterator<Item = PathBuf>) -> io::Result<PathBuf> {
+    for name in names {
+        match file.persist_noclobber(&name) {
+            Ok(_) => return Ok(name),
+            Err(failed) if name.symlink_metadata().is_ok() => file = failed.file,
+            Err(failed) => return Err(failed.error),
+        }
+    }
+    Err(ErrorKind::AlreadyExists.into())
+}
+
+fn append(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let mut file = OpenOptions::new().append(true).create(true).open(path)?;
+    file.write_all(bytes).and_then(|()| file.sync_all())
+}
+
+fn slot_text(slot: &RemoteSlot, keeps_usual_slot: bool) -> String {
+    let listed: Vec<String> = slot.service.iter().map(|host| format!("{:?}", host.with_scheme())).collect();
+    let name = slot.identity.as_deref().and_then(Path::file_name).unwrap_or_default().to_string_lossy();
+    let mut text = if keeps_usual_slot { "\n[[slot]]\nid = 0\n" } else { "" }.to_owned();
+    text += &format!(
+        "\n[[slot]]\nid = {}\nservice = [{}]\nservice_identity = {name:?}\n",
+        slot.id,
+        listed.join(", ")
+    );
+    if slot.theirs != 0 {
+        text += &format!("service_slot = {}\n", slot.theirs);
+    }
+    text
+}
+
+/// Text in the encoding, and with the line ends, of a file's present content.
+fn encoded_like(content: &[u8], text: &str) -> Vec<u8> {
+    let text = if content.contains(&b'\r') { text.replace('\n', "\r\n") } else { text.to_owned() };
+    match content {
+        [0xff, 0xfe, ..] | [(1..), 0, ..] => text.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+        [0xfe, 0xff, ..] | [0, ..] => text.encode_utf16().flat_map(u16::to_be_bytes).collect(),
+        _ => text.into_bytes(),
+    }
+}
+
+/// Replaces a key file, which keeps its owner and permissions.
+pub fn write_key(path: &Path, identity: &Identity) -> Result<(), Failure> {
+    let mut draft = Draft::new(path).map_err(unwritten(path))?;
+    draft.write_all(identity.text().as_bytes()).and_then(|()| draft.keep()).map_err(unwritten(path))
+}

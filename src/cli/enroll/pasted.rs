@@ -1,0 +1,241 @@
+//! Finds an enrolment line or a `--trust` line in pasted text. It opens no connection.
+//!
+//! Every character that no line contains separates words: blanks, line ends, quotes, mail's `>`, and the continuation characters
+//! of shells. A line is a run of whole words, joined again.
+
+use super::checksum::{self, Verdict};
+use crate::output::{Failure, tell};
+use crate::system::END_OF_INPUT;
+use base64::Engine;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use std::io::{IsTerminal, Read};
+use std::net::SocketAddr;
+use strongroom_client::transport::enrolment::Invitation;
+use strongroom_client::transport::tls::PublicKey;
+use strongroom_model::config::{Address, MOST_HOSTS};
+
+/// The lengths in base64 of an invitation's code with its host's key, and of a key alone.
+pub const SECRET_CHARACTERS: usize = 64;
+const KEY_CHARACTERS: usize = 43;
+
+const MAX_INPUT_BYTES: usize = 1 << 20;
+/// A DNS name has up to 253 characters.
+const MAX_ADDRESS_LIST_BYTES: usize = MOST_HOSTS * 260;
+/// Bounds the search in text that is full of short words.
+const MAX_WORDS_IN_ADDRESS_LIST: usize = 512;
+
+/// The text of these arguments, or of standard input for `-`.
+pub fn text(arguments: &[String]) -> Result<String, Failure> {
+    if arguments != ["-"] {
+        return Ok(arguments.join(" "));
+    }
+    if std::io::stdin().is_terminal() {
+        tell(format_args!("Paste the line, then press Enter and {END_OF_INPUT}.\n"));
+    }
+    let mut bytes = Vec::new();
+    let read = std::io::stdin().take(MAX_INPUT_BYTES as u64 + 1).read_to_end(&mut bytes);
+    let problem = match read {
+        Err(error) => format!("cannot be read: {error}"),
+        Ok(0) => "is empty".into(),
+        Ok(length) if length > MAX_INPUT_BYTES => "is longer than 1 MiB".into(),
+        // The line is ASCII, so the encoding of the text around it does not matter.
+        Ok(_) => {
+            return Ok(strongroom_base::text::text(&bytes)
+                .unwrap_or_else(|_| String::from_utf8_lossy(&bytes).replace('\0', "")));
+        }
+    };
+    Err(Failure::usage(format!("Standard input {problem}.")).next("pass the line there, or as an argument."))
+}
+
+fn is_base64(c: char) -> bool {
+    c.is_ascii_alphanumeric() || c == '-' || c == '_'
+}
+
+/// The words of a text without their separators. All of it is ASCII.
+struct Words {
+    joined: String,
+    /// Where each word starts in `joined`, in ascending order.
+    starts: Vec<usize>,
+}
+
+impl Words {
+    fn of(text: &str) -> Words {
+        let mut words = Words { joined: String::new(), starts: Vec::new() };
+        for word in text.split(|c| !is_base64(c) && !".:,/[]%".contains(c)).filter(|word| !word.is_empty()) {
+            words.starts.push(words.joined.len());
+            words.joined += word;
+        }
+        words
+    }
+
+    fn is_start(&self, position: usize) -> bool {
+        self.starts.binary_search(&position).is_ok()
+    }
+
+    /// The base64 text of exactly this length at `start`, if no more follows in the same word.
+    fn base64_at(&self, start: usize, length: usize) -> Option<&str> {
+        let text = self.joined.get(start..start + length).filter(|text| text.chars().all(is_base64))?;
+        let end = start + length;
+        (self.is_start(end) || !self.joined[end..].starts_with(is_base64)).then_some(text)
+    }
+
+    /// `/SLOT/SECRET`, if that is at this position.
+    fn tail_at(&self, start: usize) -> Option<&str> {
+        let (slot, _) = self.joined[start + 1..].split_once('/')?;
+        slot.parse::<u32>().ok()?;
+        let secret = start + slot.len() + 2;
+        self.base64_at(secret, SECRET_CHARACTERS).map(|_| &self.joined[start..secret + SECRET_CHARACTERS])
+    }
+
+    /// The text of this range, with a comma between words that are addresses: some shells split arguments at commas.
+    fn address_list(&self, starts: &[usize], end: usize) -> String {
+        let mut list = String::new();
+        for (index, start) in starts.iter().enumerate() {
+            let word = &self.joined[*start..starts.get(index + 1).copied().unwrap_or(end)];
+            if list.rsplit(',').next().is_some_and(is_address)
+                && word.split(',').next().is_some_and(is_address)
+            {
+                list.push(',');
+            }
+            list += word;
+        }
+        list
+    }
+
+    /// The invitations that end with this tail, the shortest first, each with the text before it.
+    fn readings(&self, end: usize, tail: &str) -> Vec<(&str, Invitation)> {
+        let starts = &self.starts[..self.starts.partition_point(|start| *start < end)];
+        let firsts = (0..starts.len()).rev().take(MAX_WORDS_IN_ADDRESS_LIST);
+        let reading = |first: usize| {
+            let invitation = Invitation::parse(&(self.address_list(&starts[first..], end) + tail))?;
+            Some((&self.joined[..starts[first]], invitation))
+        };
+        firsts
+            .take_while(|first| end - starts[*first] <= MAX_ADDRESS_LIST_BYTES)
+            .filter_map(reading)
+            .collect()
+    }
+}
+
+/// Whether this is `HOST:PORT`, and neither a time of day nor an option.
+fn is_address(text: &str) -> bool {
+    Address::tls(text).is_some()
+        && !text.starts_with('-')
+        && !text.chars().all(|c| c.is_ascii_digit() || c == ':')
+}
+
+/// An enrolment line that was found.
+pub struct Line {
+    pub invitation: Invitation,
+    pub verdict: Verdict,
+    /// No checksum says where the line begins, and its first address may have lost or gained a word.
+    pub has_uncertain_start: bool,
+}
+
+/// Chooses among the ways to read one line. `None` if there is none, or a part of the address list cannot be read.
+fn choose(mut readings: Vec<(&str, Invitation)>) -> Option<Line> {
+    let checked = readings.iter().map(|(_, invitation)| (invitation, checksum::verify(invitation)));
+    let mut exact = checked.filter(|(_, verdict)| matches!(verdict, Verdict::Intact | Verdict::Mistyped));
+    if let Some((invitation, verdict)) = exact.next() {
+        return Some(Line { invitation: invitation.clone(), verdict, has_uncertain_start: false });
+    }
+    let first_host = |invitation: &Invitation| invitation.hosts[0].to_string();
+    readings.retain(|(before, invitation)| before.is_empty() || is_address(&first_host(invitation)));
+    let count = readings.iter().map(|(_, invitation)| invitation.hosts.len()).max()?;
+    readings.retain(|(_, invitation)| invitation.hosts.len() == count);
+    let is_numeric = |invitation: &Invitation| first_host(invitation).parse::<SocketAddr>().is_ok();
+    let after_command = readings.iter().find(|(before, _)| before.ends_with("enroll"));
+    let (before, invitation) = after_command
+        .or_else(|| readings.iter().find(|(before, invitation)| before.is_empty() && is_numeric(invitation)))
+        .or_else(|| readings.iter().find(|(_, invitation)| is_numeric(invitation)))
+        .or(readings.first())?;
+    let lost_host = before.strip_suffix(',').and_then(|list| list.rsplit_once(':'));
+    if lost_host.is_some_and(|(_, port)| port.len() <= 6 && port.contains(|c: char| c.is_ascii_digit())) {
+        return None;
+    }
+    let has_uncertain_start = after_command.is_none() && readings.len() > 1;
+    Some(Line { invitation: invitation.clone(), verdict: checksum::verify(invitation), has_uncertain_start })
+}
+
+pub fn invitation(text: &str) -> Result<Line, Failure> {
+    let words = Words::of(text);
+    let tails = words.joined.match_indices('/').filter_map(|(start, _)| Some((start, words.tail_at(start)?)));
+    let mut lines: Vec<Line> =
+        tails.filter_map(|(start, tail)| choose(words.readings(start, tail))).collect();
+    let Some(last) = lines.pop() else {
+        if host_keys(text).is_ok() {
+            return Err(
+                Failure::usage("This is a line of `strongroom serve host-key`.").next("pass it to --trust.")
+            );
+        }
+        return Err(Failure::usage("This is no line of `strongroom serve enroll`, or it was cut.")
+            .next("copy all of it."));
+    };
+    // Released versions take the last word, whatever comes before it.
+    let is_last_word = words.joined.ends_with(&last.invitation.to_string());
+    if !is_last_word && lines.iter().any(|line| line.invitation.code != last.invitation.code) {
+        return Err(Failure::usage("This text has several enrolment lines.")
+            .next("pass only the one for this machine."));
+    }
+    if last.verdict == Verdict::Mistyped {
+        return Err(damaged("serve enroll"));
+    }
+    Ok(last)
+}
+
+fn damaged(command: &str) -> Failure {
+    Failure::usage(format!(
+        "This line of `strongroom {command}` has a typo, or it was cut: its checksum is wrong."
+    ))
+    .next("copy all of it again. Nothing was sent or changed.")
+}
+
+/// The keys in `keys:CHECKSUM:KEY,KEY`, or in the older `keys:KEY,KEY`.
+pub fn host_keys(text: &str) -> Result<Vec<PublicKey>, Failure> {
+    let words = Words::of(text);
+    let mut found: Vec<Vec<PublicKey>> = Vec::new();
+    let mut failure = Failure::usage("This is no line of `strongroom serve host-key`, or it was cut.")
+        .next("copy all of it.");
+    for (start, prefix) in words.joined.match_indices("keys:") {
+        match keys_at(&words, start + prefix.len()) {
+            Ok(keys) => found.extend(keys),
+            Err(damage) => failure = damage,
+        }
+    }
+    found.dedup();
+    if found.len() > 1 {
+        return Err(
+            Failure::usage("This text has several lines of host keys.").next("pass only the newest one.")
+        );
+    }
+    found.pop().ok_or(failure)
+}
+
+/// Reads what follows `keys:`. `None` if that is no list of keys.
+fn keys_at(words: &Words, mut position: usize) -> Result<Option<Vec<PublicKey>>, Failure> {
+    let checksum = words.joined[position..].split_once(':').map(|(checksum, _)| checksum);
+    let checksum = checksum.filter(|checksum| checksum.len() < KEY_CHARACTERS);
+    position += checksum.map_or(0, |checksum| checksum.len() + 1);
+    let mut keys = Vec::new();
+    loop {
+        let decoded =
+            words.base64_at(position, KEY_CHARACTERS).and_then(|key| BASE64_URL_SAFE_NO_PAD.decode(key).ok());
+        let Some(key) = decoded.and_then(|key| PublicKey::try_from(key).ok()) else { break };
+        keys.push(key);
+        position += KEY_CHARACTERS;
+        let rest = &words.joined[position..];
+        match checksum {
+            Some(checksum) if checksum == checksum::of_keys(&keys) => return Ok(Some(keys)),
+            // Without a checksum, the list ends where no further key follows.
+            None if !rest.starts_with(',') && !is_key_word(words, position) => return Ok(Some(keys)),
+            _ => position += usize::from(rest.starts_with(',')),
+        }
+    }
+    if checksum.is_some() && !keys.is_empty() { Err(damaged("serve host-key")) } else { Ok(None) }
+}
+
+/// Whether one whole word at this position has the form of a key.
+fn is_key_word(words: &Words, start: usize) -> bool {
+    words.base64_at(start, KEY_CHARACTERS).is_some()
+        && !(start + 1..start + KEY_CHARACTERS).any(|at| words.is_start(at))
+}

@@ -1,0 +1,193 @@
+//! `strongroom expiring`: everything in the configured slots that expires within a given time, with an exit code for timers.
+
+use crate::Run;
+use crate::certificate::expiry::{self, Item, Kind, Lifetime, field, unix_seconds};
+use crate::context::Context;
+use crate::output::{Answer, Failure, Outcome, moment, notice};
+use cryptoki_sys::*;
+use serde::Serialize;
+use serde_json::json;
+use std::collections::HashSet;
+use std::time::{Duration, SystemTime};
+use strongroom_client::admin::Session;
+use strongroom_model::object::Value;
+use strongroom_model::object::attribute::CKA_STRONGROOM_RETIRED;
+
+/// The exit code if something needs renewing. 1 and 2 mean that the check itself failed.
+const EXIT_EXPIRING: u8 = 3;
+
+#[derive(clap::Args)]
+pub struct Expiring {
+    /// How far to look ahead, such as 14d or 12h. What has expired already is always listed.
+    #[arg(long, value_name = "TIME", default_value = "30d", value_parser = parse_time)]
+    within: Horizon,
+}
+
+/// A duration, and how it was typed.
+#[derive(Clone)]
+struct Horizon(Duration, String);
+
+fn parse_time(text: &str) -> Result<Horizon, &'static str> {
+    let duration =
+        humantime::parse_duration(text).map_err(|_| "write a number with a unit, such as 30d or 12h")?;
+    Ok(Horizon(duration, text.to_owned()))
+}
+
+#[derive(Serialize)]
+struct Row {
+    slot: u64,
+    kind: Kind,
+    name: String,
+    /// `expiring`, `expired` or `replaced`.
+    state: &'static str,
+    expires: String,
+    when: String,
+    id: String,
+}
+
+/// What was found in all slots.
+#[derive(Default)]
+struct Survey {
+    /// With the numbers of their slots.
+    items: Vec<(u64, Item)>,
+    /// The slots whose private objects were not visible.
+    without_login: Vec<String>,
+    /// Why a slot could not be checked.
+    errors: Vec<String>,
+}
+
+impl Run for Expiring {
+    fn run(&self, context: &mut Context) -> Outcome {
+        let (now, Horizon(duration, within)) = (SystemTime::now(), &self.within);
+        let Survey { mut items, without_login, errors } = survey(context, now)?;
+        items.retain(|(_, item)| item.lifetime.end <= unix_seconds(now).saturating_add(duration.as_secs()));
+        items.sort_by_key(|(slot, item)| (item.lifetime.end, *slot, item.name.clone()));
+        let due = items.iter().filter(|(_, item)| !item.is_replaced).count();
+        let unchecked = (!without_login.is_empty()).then(|| {
+            format!(
+                "Private objects were not checked in slot {}: that needs --slot and --user.",
+                without_login.join(", ")
+            )
+        });
+        if items.is_empty() && errors.is_empty() {
+            let answer = Answer::done(format!("Nothing expires within {within}."), json!({ "items": [] }));
+            return Ok(unchecked.into_iter().fold(answer, Answer::and));
+        }
+        unchecked.into_iter().for_each(notice);
+        let answer =
+            Answer::rows("items", items.into_iter().map(|(slot, item)| row(slot, item, now)).collect());
+        let count = match due {
+            _ if !errors.is_empty() => {
+                let failure = Failure::new("The list is incomplete: a slot could not be checked.");
+                return Err(errors.iter().fold(failure, Failure::because).showing(answer));
+            }
+            0 => return Ok(answer),
+            1 => "1 item has expired or expires".to_owned(),
+            _ => format!("{due} items have expired or expire"),
+        };
+        Err(Failure::new(format!("{count} within {within}."))
+            .next(
+                "renew a certificate with `strongroom certificate request KEY`, extend a key with `strongroom key \
+                 set-validity`, and invite a client again with `serve enroll` on a host.",
+            )
+            .code(EXIT_EXPIRING)
+            .showing(answer))
+    }
+}
+
+fn row(slot: u64, Item { kind, name, id, lifetime, is_replaced }: Item, now: SystemTime) -> Row {
+    let state = match (is_replaced, lifetime.has_ended(now)) {
+        (true, _) => "replaced",
+        (false, true) => "expired",
+        (false, false) => "expiring",
+    };
+    Row { slot, kind, name, state, expires: moment(lifetime.end), when: lifetime.relative_end(now), id }
+}
+
+/// The slot of --slot, or else all that have a token.
+fn slots(context: &mut Context) -> Result<Vec<u64>, Failure> {
+    if let Some(slot) = context.options.slot {
+        return Ok(vec![slot]);
+    }
+    let mut slots: Vec<_> = context.config()?.remote.iter().map(|slot| slot.id).collect();
+    #[cfg(unix)]
+    for id in context.config()?.slots.iter().map(|slot| slot.id).collect::<Vec<_>>() {
+        if context.library()?.token(id)?.is_made() {
+            slots.push(id);
+        }
+    }
+    slots.sort_unstable();
+    // Without any token, checking the default slot gives the usual advice.
+    Ok(if slots.is_empty() { vec![context.slot_id()] } else { slots })
+}
+
+fn survey(context: &mut Context, now: SystemTime) -> Result<Survey, Failure> {
+    let (slots, given, selected) = (slots(context)?, context.options.slot, context.slot_id());
+    let mut survey = Survey::default();
+    for &slot in &slots {
+        let mut items = Vec::new();
+        context.options.slot = Some(slot);
+        // A password is for one token. At the others it would count as a wrong attempt.
+        let checked = check_slot(context, slot == selected, now, &mut items);
+        context.options.slot = given;
+        let is_locked_out =
+            items.iter().any(|item| item.kind == Kind::Enrolment && item.lifetime.has_ended(now));
+        match checked {
+            Ok(true) => {}
+            Ok(false) => survey.without_login.push(slot.to_string()),
+            // The expired enrolment is the cause, and is listed.
+            Err(failure) if is_locked_out => notice(format!("{}.", failure.words().0)),
+            Err(failure) if slots.len() == 1 && items.is_empty() => return Err(failure),
+            Err(failure) => survey.errors.push(format!("Slot {slot}: {}", failure.in_a_line())),
+        }
+        survey.items.extend(items.into_iter().map(|item| (slot, item)));
+    }
+    Ok(survey)
+}
+
+/// Adds everything with an end date in the context's slot, and returns whether somebody is logged in there. Logs in only
+/// with `may_log_in`, and only if a user or a password is given.
+fn check_slot(
+    context: &mut Context,
+    may_log_in: bool,
+    now: SystemTime,
+    items: &mut Vec<Item>,
+) -> Result<bool, Failure> {
+    match context.remote_slot()? {
+        Some(slot) => items.extend(expiry::enrolment(&slot)?),
+        #[cfg(unix)]
+        None => items.extend(expiry::clients(context.ready_token()?)?),
+        #[cfg(windows)]
+        None => {}
+    }
+    let session = if may_log_in { context.find(|_| Ok(()))?.0 } else { context.session()? };
+    let retired_keys = add_keys(&session, items)?;
+    items.extend(expiry::list_certificates(&session, &retired_keys, now)?);
+    Ok(session.logged_in()?.is_some())
+}
+
+/// Adds the keys that have an end date; a pair counts once. Returns the SubjectPublicKeyInfo of each retired key.
+fn add_keys(session: &Session, items: &mut Vec<Item>) -> Result<Vec<Vec<u8>>, Failure> {
+    let attributes = [CKA_LABEL, CKA_UNIQUE_ID, CKA_PUBLIC_KEY_INFO, CKA_END_DATE, CKA_STRONGROOM_RETIRED];
+    let (mut retired, mut private_halves) = (Vec::new(), HashSet::new());
+    for class in [CKO_SECRET_KEY, CKO_PRIVATE_KEY, CKO_PUBLIC_KEY] {
+        for key in session.list([(CKA_CLASS, Value::Ulong(class))], attributes, usize::MAX)?.0 {
+            let (info, is_replaced) = (field(&key, 2).to_vec(), key.get(4) == Some(&Ok(Value::Bool(true))));
+            if is_replaced && !info.is_empty() {
+                retired.push(info.clone());
+            }
+            let Some(Ok(Value::Date(Some(day)))) = key.get(3) else { continue };
+            let Some(lifetime) = Lifetime::until_day(day) else { continue };
+            let half = (info, *day);
+            if class == CKO_PUBLIC_KEY && private_halves.contains(&half) {
+                continue;
+            }
+            if class == CKO_PRIVATE_KEY {
+                private_halves.insert(half);
+            }
+            let [name, id] = [0, 1].map(|at| String::from_utf8_lossy(field(&key, at)).into_owned());
+            items.push(Item { kind: Kind::Key, name, id, lifetime, is_replaced });
+        }
+    }
+    Ok(retired)
+}

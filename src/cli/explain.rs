@@ -1,0 +1,163 @@
+//! `strongroom explain`: the codes of `error.rs`, for people.
+
+use crate::Run;
+use crate::context::Context;
+use crate::output::{Answer, Failure, Outcome};
+use serde::Serialize;
+use strongroom_base::error::Error;
+use strongroom_model::key_rule::Rule;
+
+#[derive(clap::Args)]
+pub struct Explain {
+    /// CKR_PIN_INCORRECT, pin-incorrect, 0xa0, 160, a part of a name, or a program's message; without it all codes.
+    #[arg(value_name = "CODE")]
+    words: Vec<String>,
+}
+
+#[derive(Serialize)]
+pub struct Row {
+    name: &'static str,
+    number: String,
+    meaning: &'static str,
+    what_to_do: &'static str,
+}
+
+impl From<Error> for Row {
+    fn from(error: Error) -> Row {
+        let number = format!("{:#x}", error.code());
+        Row { name: error.name(), number, meaning: error.cause(), what_to_do: error.remedy() }
+    }
+}
+
+/// The code with this name or number.
+pub fn find(text: &str) -> Option<Error> {
+    let number = match text.to_ascii_lowercase().strip_prefix("0x") {
+        Some(digits) => u64::from_str_radix(digits, 16).ok(),
+        None => text.parse().ok(),
+    };
+    let name = text.to_ascii_uppercase().replace('-', "_");
+    let name = name.strip_prefix("CKR_").unwrap_or(&name);
+    Error::ALL
+        .iter()
+        .find(|error| Some(error.code()) == number || error.name().trim_start_matches("CKR_") == name)
+        .copied()
+}
+
+/// The code in a program's output: `rv = CKR_PIN_INCORRECT (0xa0)`, `PinIncorrect`, `C_Login: 160`.
+fn find_within(text: &str) -> Option<Error> {
+    let words: Vec<&str> = text
+        .split(|c: char| !c.is_ascii_alphanumeric() && c != '_')
+        .filter(|word| !word.is_empty())
+        .collect();
+    let plain = |name: &str| name.trim_start_matches("CKR_").replace('_', "");
+    let said = format!("_{}_", words.join("_").to_ascii_uppercase());
+    let is_named = |error: &&Error| {
+        let name = error.name().trim_start_matches("CKR_");
+        // The name may be one word, as in Python's PinIncorrect, or several, or have underscores.
+        let is_word = words.iter().any(|word| plain(&word.to_ascii_uppercase()) == plain(name));
+        is_word || name.contains('_') && said.contains(&format!("_{name}_"))
+    };
+    // The longest name wins: CKR_WRAPPING_KEY_HANDLE_INVALID contains the name of another code.
+    let named = Error::ALL.iter().filter(is_named).max_by_key(|error| error.name().len()).copied();
+    named.or_else(|| words.iter().rev().find_map(|word| find(word)))
+}
+
+/// The rules against attacks, by the code with which they refuse a call.
+const RULES: [(Error, &[Rule]); 5] = [
+    (
+        Error::KeyFunctionNotPermitted,
+        &[Rule::ManagesOrWorks, Rule::RootOnlyDerives, Rule::NoData, Rule::NoCopyByCut],
+    ),
+    (Error::KeyNotWrappable, &[Rule::MadeHere, Rule::NeedsLogin, Rule::GuardsStay, Rule::GuardsStayLater]),
+    (Error::WrappingKeySizeRange, &[Rule::AsStrong]),
+    (Error::AttributeReadOnly, &[Rule::NoNewUse, Rule::StaysMixed, Rule::RootStaysTold]),
+    (Error::TemplateInconsistent, &[Rule::UnwrapsOnce]),
+];
+
+#[derive(Serialize)]
+struct Broken {
+    rule: &'static str,
+    /// The switch in `[slot.allow]`.
+    loosened_by: &'static str,
+}
+
+/// One code, with the rules that may be the cause.
+fn one(error: Error) -> Answer {
+    let rules = RULES.iter().find(|(code, _)| *code == error).map_or(&[][..], |(_, rules)| rules);
+    let broken = rules.iter().map(|rule| Broken { rule: rule.says(), loosened_by: rule.switch().name() });
+    let broken: Vec<Broken> = broken.collect();
+    let row = Answer::record(Row::from(error));
+    if broken.is_empty() {
+        return row;
+    }
+    let mut shown = row.for_people();
+    shown.extend(b"\nOften one of these rules is the cause; STRONGROOM_TRACE=stderr says which one:\n");
+    let data = WithRules { row: error.into(), rules: broken };
+    shown.extend(Answer::rows("rules", data.rules.iter().collect()).for_people());
+    Answer::bytes(shown, data)
+}
+
+#[derive(Serialize)]
+struct WithRules {
+    #[serde(flatten)]
+    row: Row,
+    rules: Vec<Broken>,
+}
+
+/// A row for a list of codes. It leaves out what to do, to fit a terminal; the answer about a single code has it.
+#[derive(Serialize)]
+struct Line {
+    name: &'static str,
+    number: String,
+    meaning: &'static str,
+}
+
+fn all(errors: &[Error]) -> Answer {
+    let line = |error: &Error| {
+        let Row { name, number, meaning, .. } = Row::from(*error);
+        Line { name, number, meaning }
+    };
+    let rows = errors.iter().copied().map(Row::from).collect();
+    Answer::rows_for_people("codes", rows, errors.iter().map(line).collect())
+}
+
+impl Run for Explain {
+    fn run(&self, _: &mut Context) -> Outcome {
+        if self.words.is_empty() {
+            return Ok(all(Error::ALL));
+        }
+        let code = &self.words.join(" ");
+        let part = code.to_ascii_uppercase().replace('-', "_");
+        let named: Vec<Error> =
+            Error::ALL.iter().filter(|error| error.name().contains(&part)).copied().collect();
+        match (find(code), find_within(code)) {
+            (Some(error), _) => Ok(one(error)),
+            (None, _) if !named.is_empty() => Ok(all(&named)),
+            (None, Some(error)) => Ok(one(error)),
+            (None, None) => Err(Failure::new(format!("Strongroom never answers {code}."))
+                .next("`strongroom explain` shows all it answers; the code may be of another module.")),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_code_is_found_in_what_programs_print() {
+        for (text, error) in [
+            ("error: PKCS11 function C_Login failed: rv = CKR_PIN_INCORRECT (0xa0)", Error::PinIncorrect),
+            ("pkcs11.exceptions.PinIncorrect", Error::PinIncorrect),
+            ("pkcs11: 0xA0: CKR_PIN_INCORRECT", Error::PinIncorrect),
+            ("Error: CKR_WRAPPING_KEY_HANDLE_INVALID:275", Error::WrappingKeyHandleInvalid),
+            ("PIN incorrect", Error::PinIncorrect),
+            ("C_Login returned 0x000000a4", Error::PinLocked),
+            ("C_Login: error 164", Error::PinLocked),
+        ] {
+            assert_eq!(find_within(text), Some(error), "{text}");
+        }
+        assert_eq!(find_within("CKR_VENDOR_DEFINED"), None);
+        assert_eq!(find_within("nothing is wrong"), None);
+    }
+}

@@ -1,0 +1,529 @@
+//! Who acts, and where passwords come from: an option, the environment, or the terminal.
+//!
+//! | whose | option | variable |
+//! |---|---|---|
+//! | anyone's, name and all | | `STRONGROOM_PIN` (`name:password`), `STRONGROOM_ROLE` (`CU`, `CO`) |
+//! | an officer's | `--officer-password-file`, `--officer-password-fd` | `STRONGROOM_OFFICER_PASSWORD` |
+//! | a crypto user's | `--password-file`, `--password-fd` | `STRONGROOM_PASSWORD` |
+//! | the new one that an officer gives | `--password-file`, `--password-fd` | `STRONGROOM_PASSWORD` |
+//! | the new one of one's own | `--new-password-file` | `STRONGROOM_NEW_PASSWORD` |
+//! | at the other token of `replicate` | `--to-password-file` | `STRONGROOM_DESTINATION_PIN` |
+//! | at the token that `key import pkcs11` takes from | | `STRONGROOM_FROM_PIN` |
+//! | of a file of keys | `--key-password-file`, `--key-password-fd` | `STRONGROOM_KEY_PASSWORD` |
+//!
+//! A password that none of them has is that of `strongroom login`, or is asked for at the terminal. The user's name decides their role.
+
+#[cfg(unix)]
+use crate::context::Person;
+use crate::context::{Context, LoggedIn};
+#[cfg(unix)]
+use crate::output::tell;
+use crate::output::{Failure, notice};
+use cryptoki_sys::CKF_WRITE_PROTECTED;
+#[cfg(unix)]
+use std::ops::RangeInclusive;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use strongroom_base::error::Error;
+use strongroom_base::text::read_small;
+use strongroom_client::admin::Session;
+use strongroom_crypto::Secret;
+use strongroom_model::config;
+#[cfg(unix)]
+use strongroom_model::config::SlotConfig;
+use strongroom_model::token::{APPLIANCE_NAME, Role, User};
+#[cfg(unix)]
+use strongroom_token::MAX_PIN_LENGTH;
+
+#[derive(clap::Args, Clone, Default)]
+#[command(next_help_heading = "Who acts")]
+pub struct Identity {
+    /// Who runs the command [default: the slot's default officer or user, as the command needs].
+    #[arg(long, alias = "officer", global = true, value_name = "NAME")]
+    pub user: Option<String>,
+    /// The role of that user. Stands before the command; the name is enough, too.
+    #[arg(long, value_enum, value_name = "CU|CO")]
+    pub role: Option<RoleName>,
+    /// A file with that user's password; where an officer gives somebody a password, the new one.
+    #[arg(long, global = true, value_name = "FILE")]
+    pub password_file: Option<PathBuf>,
+    /// An open file descriptor with that user's password.
+    #[arg(long, global = true, value_name = "NUMBER", conflicts_with = "password_file", hide = cfg!(windows))]
+    pub password_fd: Option<u32>,
+    /// A file with the officer's password.
+    #[arg(long, global = true, value_name = "FILE")]
+    pub officer_password_file: Option<PathBuf>,
+    /// An open file descriptor with the officer's password.
+    #[arg(long, global = true, value_name = "NUMBER", conflicts_with = "officer_password_file", hide = cfg!(windows))]
+    pub officer_password_fd: Option<u32>,
+}
+
+#[derive(Clone, Copy, clap::ValueEnum)]
+#[value(rename_all = "UPPER")]
+pub enum RoleName {
+    /// Crypto user: owns and uses keys.
+    #[value(name = "CU", aliases = ["cu", "user", "crypto-user"])]
+    Cu,
+    /// Crypto officer: manages users, uses no key.
+    #[value(name = "CO", aliases = ["co", "so", "officer", "admin"])]
+    Co,
+}
+
+impl From<RoleName> for Role {
+    fn from(name: RoleName) -> Role {
+        match name {
+            RoleName::Cu => Role::User,
+            RoleName::Co => Role::Officer,
+        }
+    }
+}
+
+/// A login that this terminal has (`strongroom login`).
+pub struct Held {
+    pub name: String,
+    pub password: Secret,
+}
+
+/// A role in a sentence.
+pub fn noun(role: Role) -> &'static str {
+    match role {
+        Role::User => "a crypto user (CU)",
+        Role::Officer => "an officer (CO)",
+        Role::Appliance => "this host (AU)",
+    }
+}
+
+pub fn variable(name: &str) -> Option<Secret> {
+    std::env::var_os(name)
+        .filter(|value| !value.is_empty())
+        .map(|value| Secret::from(value.into_encoded_bytes()))
+}
+
+/// The name, if there is one, and the password in `STRONGROOM_PIN`.
+fn pin() -> Option<(Option<String>, Secret)> {
+    pin_of("STRONGROOM_PIN")
+}
+
+/// The `name:password`, or the password alone, in a variable.
+pub fn pin_of(variable_name: &str) -> Option<(Option<String>, Secret)> {
+    let pin = variable(variable_name)?;
+    match pin.iter().position(|byte| *byte == b':') {
+        Some(colon) => {
+            let name = String::from_utf8_lossy(&pin[..colon]).into_owned();
+            Some((Some(name), Secret::from(&pin[colon + 1..])))
+        }
+        None => Some((None, pin)),
+    }
+}
+
+fn role_of_environment() -> Result<Option<Role>, Failure> {
+    let Some(value) = std::env::var_os("STRONGROOM_ROLE") else { return Ok(None) };
+    let role = value.to_str().and_then(|value| <RoleName as clap::ValueEnum>::from_str(value, true).ok());
+    role.map(|role| Some(role.into())).ok_or_else(|| {
+        Failure::usage(format!("STRONGROOM_ROLE is {value:?}, and no role.")).next("set it to CU or CO.")
+    })
+}
+
+/// Reads a password from a file, which may be a pipe. An empty file is an error: it is usually a secret that failed to mount.
+pub fn of_file(path: &Path) -> Result<Secret, Failure> {
+    let password = read_password(path)?;
+    if password.is_empty() {
+        return Err(Failure::new(format!(
+            "{} is empty: no password was tried, and nothing was changed.",
+            path.display()
+        ))
+        .next("check that the file, or the secret behind it, holds the password."));
+    }
+    Ok(password)
+}
+
+fn read_password(path: &Path) -> Result<Secret, Failure> {
+    let bytes = read_small(path).map_err(|e| {
+        Failure::new(format!("No password: {}: {e}.", path.display())).next("name a file you can read.")
+    })?;
+    let password = Secret::from(config::password_in(bytes));
+    if password.trim_ascii().len() != password.len() {
+        let file = path.display();
+        notice(format!(
+            "The text in {file} begins or ends with white space, which counts as part of the password."
+        ));
+    }
+    Ok(password)
+}
+
+/// The file that an option names, directly or by its descriptor.
+fn file_of_option(file: Option<&Path>, descriptor: Option<u32>) -> Option<Result<PathBuf, Failure>> {
+    match (file, descriptor) {
+        (Some(path), _) => Some(Ok(path.into())),
+        (None, Some(_)) if cfg!(windows) => {
+            Some(Err(Failure::usage("Windows has no file descriptors.").next("give the password in a file.")))
+        }
+        (None, Some(number)) => Some(Ok(format!("/dev/fd/{number}").into())),
+        (None, None) => None,
+    }
+}
+
+fn of_option(file: Option<&Path>, descriptor: Option<u32>) -> Option<Result<Secret, Failure>> {
+    file_of_option(file, descriptor).map(|path| of_file(&path?))
+}
+
+/// Set when nobody can answer: the shell completes a line.
+static IS_SILENT: AtomicBool = AtomicBool::new(false);
+
+/// From now on, a password that is not at hand is a failure, and no question.
+pub fn ask_nobody() {
+    IS_SILENT.store(true, Ordering::Relaxed);
+}
+
+pub fn ask(prompt: &str, instead: &str) -> Result<Secret, Failure> {
+    if IS_SILENT.load(Ordering::Relaxed) {
+        return Err(Failure::new("Nobody is asked for a password now."));
+    }
+    let typed = rpassword::prompt_password(format!("{prompt}: "));
+    typed.map(|typed| Secret::from(typed.into_bytes())).map_err(|e| {
+        Failure::new(format!("There is no terminal to ask for: {prompt} ({e})."))
+            .next(format!("set {instead}."))
+    })
+}
+
+/// Asks for a new password, and for its confirmation if it has one of these `lengths` in bytes. After a mistake it asks again.
+/// `instead` names what a script can give.
+#[cfg(unix)]
+pub fn ask_new(prompt: &str, instead: &str, lengths: RangeInclusive<usize>) -> Result<Secret, Failure> {
+    const MAX_ATTEMPTS: usize = 3;
+    let mut attempt = 1;
+    loop {
+        let password = ask(prompt, instead)?;
+        let mistake = if password.len() < *lengths.start() {
+            format!("That is too short: it needs at least {} bytes", lengths.start())
+        } else if password.len() > *lengths.end() {
+            format!("That is too long: it may have at most {} bytes", lengths.end())
+        } else if ask(&format!("{prompt}, again"), instead)? != password {
+            "The two were not the same".to_owned()
+        } else {
+            return Ok(password);
+        };
+        if attempt == MAX_ATTEMPTS {
+            return Err(Failure::new(format!("{mistake}; nothing was changed.")));
+        }
+        tell(format_args!("{mistake}. Try again.\n"));
+        attempt += 1;
+    }
+}
+
+/// The lengths that the passwords of a slot's users may have, in bytes.
+#[cfg(unix)]
+pub fn password_lengths(slot: &SlotConfig) -> RangeInclusive<usize> {
+    slot.min_pin_length..=MAX_PIN_LENGTH
+}
+
+/// The password of a file of keys. The flag is true if the user typed it.
+pub fn password_of_keys(
+    file: Option<&Path>,
+    descriptor: Option<u32>,
+    keys: &Path,
+) -> Result<(Secret, bool), Failure> {
+    // Here an empty password is a password, too.
+    if let Some(path) = file_of_option(file, descriptor) {
+        return Ok((read_password(&path?)?, false));
+    }
+    let name = "STRONGROOM_KEY_PASSWORD";
+    match std::env::var_os(name) {
+        Some(value) => Ok((Secret::from(value.into_encoded_bytes()), false)),
+        None => {
+            let instead = format!("{name}, or give --key-password-file");
+            Ok((ask(&format!("Password of {}", keys.display()), &instead)?, true))
+        }
+    }
+}
+
+impl Identity {
+    fn own(&self) -> Option<Result<Secret, Failure>> {
+        of_option(self.password_file.as_deref(), self.password_fd)
+    }
+
+    fn officers(&self) -> Option<Result<Secret, Failure>> {
+        of_option(self.officer_password_file.as_deref(), self.officer_password_fd)
+    }
+
+    /// The password of the user who acts, from everywhere but `STRONGROOM_PIN`.
+    fn password(&self, role: Role, name: &str, new_password: bool) -> Result<Secret, Failure> {
+        let own = || if new_password { None } else { self.own() };
+        let (given, variable_name, option) = match role {
+            Role::Officer => {
+                (self.officers().or_else(own), "STRONGROOM_OFFICER_PASSWORD", "--officer-password-file")
+            }
+            _ => (own(), "STRONGROOM_PASSWORD", "--password-file"),
+        };
+        if let Some(given) = given {
+            return given;
+        }
+        match variable(variable_name) {
+            Some(password) => Ok(password),
+            None => ask(&format!("Password of {name}"), &format!("{variable_name}, or give {option}")),
+        }
+    }
+
+    /// The variable that the password of whoever acts comes from, if no option gives one.
+    fn source(&self, role: Role, new_password: bool) -> Option<&'static str> {
+        let own = !new_password && (self.password_file.is_some() || self.password_fd.is_some());
+        let officers = self.officer_password_file.is_some() || self.officer_password_fd.is_some();
+        let (given, name) = match role {
+            Role::Officer => (own || officers, "STRONGROOM_OFFICER_PASSWORD"),
+            _ => (own, "STRONGROOM_PASSWORD"),
+        };
+        Some(name).filter(|name| !given && variable(name).is_some())
+    }
+
+    /// Whether an option or a variable gives the password of whoever acts.
+    pub fn gives_password(&self, needed: Option<Role>, new_password: bool) -> bool {
+        let own = !new_password && (self.password_file.is_some() || self.password_fd.is_some());
+        let officers = self.officer_password_file.is_some()
+            || self.officer_password_fd.is_some()
+            || variable("STRONGROOM_OFFICER_PASSWORD").is_some();
+        let users = variable("STRONGROOM_PASSWORD").is_some();
+        let of_role = match needed {
+            Some(Role::Officer) => officers,
+            Some(_) => users,
+            None => officers || users,
+        };
+        own || of_role || pin().is_some()
+    }
+
+    /// Whether the options or the environment name a user, or give the password of the one who acts by default. That is a
+    /// crypto user unless a role is given, so an exported officer's password alone does not count.
+    pub fn is_at_hand(&self) -> bool {
+        let role = self.role.map(Role::from).or_else(|| role_of_environment().ok().flatten());
+        self.user.is_some() || self.gives_password(role.or(Some(Role::User)), false)
+    }
+
+    /// The name of the acting user, if an option or `STRONGROOM_PIN` gives one.
+    pub fn given_name(&self) -> Option<String> {
+        self.user.clone().or_else(|| pin()?.0)
+    }
+
+    /// The present password of the user who is logged in.
+    #[cfg(unix)]
+    pub fn present_password(&self, person: &Person) -> Result<Secret, Failure> {
+        self.password_again(&person.password, person.login.role, &person.login.name)
+    }
+
+    /// The password of a user who is logged in: the one that was `given`, if this command asked for it.
+    pub fn password_again(&self, given: &Option<Secret>, role: Role, name: &str) -> Result<Secret, Failure> {
+        given.clone().map_or_else(|| self.password(role, name, false), Ok)
+    }
+
+    /// The first password of a token's first officer.
+    #[cfg(unix)]
+    pub fn first_password(&self, slot: &SlotConfig) -> Result<Secret, Failure> {
+        // Each descriptor is read only once: it is empty afterwards.
+        let given = self.officers().or_else(|| self.own());
+        given.unwrap_or_else(|| self.officers_first_password(slot))
+    }
+
+    /// The first officer's password for `strongroom init`, where --password-file is the first user's.
+    #[cfg(unix)]
+    pub fn officers_first_password(&self, slot: &SlotConfig) -> Result<Secret, Failure> {
+        if let Some(given) = self.officers() {
+            return given;
+        }
+        if let Some(password) = variable("STRONGROOM_OFFICER_PASSWORD") {
+            return Ok(password);
+        }
+        let name = &slot.default_officer;
+        if crate::ask::is_somebody_there() {
+            tell(format_args!(
+                "The token gets an administrator, the officer \"{name}\", who manages users, backups and the audit log, and \
+                 uses no keys.\n"
+            ));
+        }
+        let instead = "STRONGROOM_OFFICER_PASSWORD, or give --officer-password-file";
+        ask_new(&format!("Password for the officer {name}"), instead, password_lengths(slot))
+    }
+
+    /// A new password. `own`: the user changes their own password. Then the options and variables without `new` in
+    /// their names hold the present one, and are not used here.
+    #[cfg(unix)]
+    pub fn new_password(
+        &self,
+        slot: &SlotConfig,
+        file: Option<&Path>,
+        name: &str,
+        own: bool,
+    ) -> Result<Secret, Failure> {
+        if let Some(path) = file {
+            return of_file(path);
+        }
+        if let Some(given) = self.own().filter(|_| !own) {
+            return given;
+        }
+        let present = || {
+            let password = variable("STRONGROOM_PASSWORD").filter(|_| !own)?;
+            notice(format!("{name} gets the password that STRONGROOM_PASSWORD has here."));
+            Some(password)
+        };
+        let of_variable = variable("STRONGROOM_NEW_PASSWORD").or_else(present);
+        let instead = "STRONGROOM_NEW_PASSWORD, or give --new-password-file";
+        of_variable
+            .map_or_else(|| ask_new(&format!("New password for {name}"), instead, password_lengths(slot)), Ok)
+    }
+}
+
+/// The user who is to act.
+struct Actor {
+    name: String,
+    role: Role,
+    /// From `STRONGROOM_PIN`.
+    password: Option<Secret>,
+}
+
+/// The acting user if nobody is named.
+fn usual(session: &Session, role: Role) -> Result<String, Failure> {
+    session.usual_user(role)?.ok_or_else(|| {
+        Failure::new(format!("The service lets this account log in as nobody who is {}.", noun(role)))
+            .next("its [[service.client]] says as whom; say who acts with --user NAME.")
+    })
+}
+
+/// The user whom the options, the environment or the terminal's login name, for a command that needs this role.
+fn actor(
+    identity: &Identity,
+    session: &Session,
+    needed: Option<Role>,
+    held: Option<&Held>,
+) -> Result<Actor, Failure> {
+    let said = match identity.role {
+        Some(role) => Some(Role::from(role)),
+        None => role_of_environment()?,
+    };
+    let default = |role| usual(session, role);
+    // `STRONGROOM_PIN` may be set for other commands: a user of another role in it is ignored.
+    let fits = |role: Role| needed.is_none_or(|needed| needed == role);
+    let (mut name, mut password, mut misfit) = (identity.user.clone(), None, None);
+    let of_terminal = || held.map(|held| (Some(held.name.clone()), held.password.clone()));
+    if let Some((pin_name, pin_password)) = pin().or_else(of_terminal) {
+        let pin_name = match pin_name {
+            Some(name) => name,
+            None => default(said.or(needed).unwrap_or(Role::User))?,
+        };
+        let role = session.user(&*pin_name)?.map(|user| user.role);
+        if name.as_ref().is_none_or(|name| *name == pin_name) && role.is_none_or(fits) {
+            (name, password) = (Some(pin_name), Some(pin_password));
+        } else {
+            misfit = role.map(|role| (pin_name, role));
+        }
+    }
+    let name = match name {
+        Some(name) => name,
+        None => default(needed.or(said).unwrap_or(Role::User))?,
+    };
+    if name == APPLIANCE_NAME {
+        return Err(Failure::new("appliance is this host itself (AU): nobody logs in as it.")
+            .next("say who acts with --user NAME."));
+    }
+    let wrong_role = |name: &str, role, needed| {
+        Failure::new(format!("{name} is {}, and this needs {}.", noun(role), noun(needed)))
+            .next("say who acts with --user NAME.")
+    };
+    let user = session.user(&*name)?.ok_or_else(|| match (misfit, needed) {
+        (Some((pin_name, role)), Some(needed)) if role != needed => wrong_role(&pin_name, role, needed),
+        _ => Failure::new(format!("There is no user {name}."))
+            .next("`strongroom user list` shows them; say who acts with --user NAME."),
+    })?;
+    if let Some(needed) = needed.or(identity.role.map(Role::from)).filter(|needed| *needed != user.role) {
+        return Err(wrong_role(&name, user.role, needed));
+    }
+    Ok(Actor { name, role: user.role, password })
+}
+
+/// Logs in the user who is to act. In the interactive mode, an earlier login stays.
+pub fn log_in(context: &mut Context, needed: Option<Role>, new_password: bool) -> Result<LoggedIn, Failure> {
+    let session = context.session()?;
+    if let Some(user) = session.logged_in()? {
+        let named = &context.options.identity.user;
+        let fits = needed.is_none_or(|needed| needed == user.role)
+            && named.as_ref().is_none_or(|name| *name == user.name);
+        return match fits {
+            true => Ok(LoggedIn { session, user, password: context.password.clone() }),
+            false => {
+                Err(Failure::new(format!("You are logged in as {} ({}).", user.name, user.role.short()))
+                    .next("`logout`, then `login NAME` as the one who may do this."))
+            }
+        };
+    }
+    let identity = context.options.identity.clone();
+    let held = if identity.gives_password(needed, new_password) { None } else { context.terminal() };
+    let Actor { name, role, password } = actor(&identity, &session, needed, held.as_deref())?;
+    let is_held = held.is_some() && password.is_some();
+    let source = match password {
+        Some(_) => Some("STRONGROOM_PIN"),
+        None => identity.source(role, new_password),
+    };
+    let password = match password {
+        Some(password) => password,
+        None => identity.password(role, &name, new_password)?,
+    };
+    if password.is_empty() {
+        return Err(Failure::new(format!("The password of {name} is empty, so it was not tried.")));
+    }
+    session.login(role, &*name, password.clone()).map_err(|error| match error {
+        Error::PinIncorrect if is_held => {
+            // Only one wrong attempt is counted, whatever comes after it.
+            context.end_terminal_login();
+            Failure::new(format!("{name} has another password since `strongroom login`. This terminal is logged out."))
+                .next("`strongroom login` with the new one.")
+        }
+        Error::PinIncorrect => {
+            let is_named = identity.given_name().is_some();
+            wrong_password(&session, (&name, role), (is_named, source)).unwrap_or_else(Failure::from)
+        }
+        Error::PinLocked if role == Role::Officer => locked_officer(&session, &name),
+        Error::PinLocked => Failure::new(format!("{name} is locked, by too many wrong passwords or by an officer."))
+            .next(format!("an officer ends the lock: `strongroom user unlock {name}`; or gives a new password: `strongroom user set-password {name}`.")),
+        other => other.into(),
+    })?;
+    let password = Some(password).filter(|_| !is_held);
+    if !context.interactive {
+        context.password = password.clone();
+    }
+    Ok(LoggedIn { session, user: User { name, role }, password })
+}
+
+/// The failure for an officer who cannot log in, with a way out that needs no other officer.
+fn locked_officer(session: &Session, name: &str) -> Failure {
+    let limit = session.rules().map_or(1, |rules| rules.max_failures + 1);
+    Failure::new(format!(
+        "{name} is locked, by too many wrong passwords or by an officer. At a service, wrong passwords may have shut out \
+         only this client or account."
+    ))
+    .next(format!(
+        "on the host, an officer ends either: `strongroom user unlock {name} --user OFFICER`. If wrong passwords have locked \
+         every officer, set max_failures = {limit} in the host's [[slot]], run that command with the right password, and \
+         restore the setting."
+    ))
+}
+
+/// The failure for a wrong password. Without `is_named` it advises to name the user: more attempts by a user who
+/// forgot to would lock somebody else. `source` is the variable that the password is from.
+fn wrong_password(
+    session: &Session,
+    (name, role): (&str, Role),
+    (is_named, source): (bool, Option<&str>),
+) -> Result<Failure, Error> {
+    if session.info().is_ok_and(|info| info.flags & CKF_WRITE_PROTECTED != 0) {
+        let why = "the attempt was not counted, because the token's file cannot be written";
+        return Ok(Failure::new(format!("The password of {name} is wrong; {why}.")).next("try again."));
+    }
+    let most = session.rules()?.max_failures;
+    let is_named = is_named || !session.has_others(name, role).unwrap_or(false);
+    Ok(Failure::new(format!("The password of {name} is wrong; the attempt was counted."))
+        .next(match (is_named, source) {
+            (true, Some(source)) => format!(
+                "it is from {source}: unset that, and you are asked; after {most} different wrong ones the user is locked."
+            ),
+            (true, None) => format!("try again; after {most} different wrong ones the user is locked."),
+            (false, _) => format!(
+                "if it is another user's, say who acts with --user NAME; after {most} different wrong ones {name} is locked."
+            ),
+        }))
+}

@@ -1,0 +1,283 @@
+//! Warns of options that were given and have no effect.
+//!
+//! Scripts written for earlier releases pass such options, so none is refused here. [`RULES`] lists the cases that follow from
+//! the command line alone. A command that finds out only while it runs calls [`unless`]. Options that every command takes are
+//! accepted silently where they mislead nobody, such as `--password-file` on a command that needs no login.
+
+use crate::output::tell;
+use clap::parser::ValueSource;
+use clap::{ArgAction, ArgMatches, Command};
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::sync::Mutex;
+use strongroom_base::lock::locked;
+
+/// A parsed command line: the command's name, and the arguments that were typed. Defaults are not part of it.
+#[derive(Clone, Default)]
+pub struct CommandLine {
+    /// The full name without aliases, such as `key suspend`.
+    pub command: String,
+    /// The values of each option by its long name with dashes, and of each positional argument by its id.
+    arguments: BTreeMap<String, Vec<OsString>>,
+    /// Options that stand before a subcommand which takes them, too, as `--name=value`. clap does not pass them down.
+    pub misplaced: Vec<OsString>,
+}
+
+impl CommandLine {
+    /// `root` must be the description that produced `matches`.
+    pub fn new(root: &Command, matches: &ArgMatches) -> CommandLine {
+        let (mut line, mut names) = (CommandLine::default(), Vec::new());
+        let (mut command, mut matches) = (root, matches);
+        let mut inherited = Vec::new();
+        loop {
+            let subcommand =
+                matches.subcommand().and_then(|(name, below)| Some((command.find_subcommand(name)?, below)));
+            for argument in command.get_arguments() {
+                let id = argument.get_id().as_str();
+                if matches.value_source(id) != Some(ValueSource::CommandLine) {
+                    continue;
+                }
+                let name = argument.get_long().map_or_else(|| id.to_owned(), |long| format!("--{long}"));
+                let raw = matches.get_raw(id).filter(|_| argument.get_action().takes_values());
+                let values: Vec<OsString> = raw.into_iter().flatten().map(Into::into).collect();
+                if subcommand.is_some() && !names.is_empty() && !argument.is_global_set() {
+                    inherited.extend(argument.get_long().map(|long| (long, values.clone())));
+                }
+                line.arguments.insert(name, values);
+            }
+            let Some(below) = subcommand else { break };
+            (command, matches) = below;
+            names.push(command.get_name());
+        }
+        for (long, values) in inherited {
+            let Some(argument) = command.get_arguments().find(|argument| argument.get_long() == Some(long))
+            else {
+                continue;
+            };
+            let is_repeated =
+                matches.value_source(argument.get_id().as_str()) == Some(ValueSource::CommandLine);
+            if !is_repeated || matches!(argument.get_action(), ArgAction::Append) {
+                line.misplaced.extend(option_words(long, &values));
+            }
+        }
+        CommandLine { command: names.join(" "), ..line }
+    }
+
+    fn has(&self, name: &str) -> bool {
+        self.arguments.contains_key(name)
+    }
+
+    fn has_value(&self, name: &str, matches: impl Fn(&str) -> bool) -> bool {
+        self.arguments.get(name).into_iter().flatten().any(|value| matches(&value.to_string_lossy()))
+    }
+
+    /// Whether both arguments were given, with different values.
+    fn differ(&self, one: &str, other: &str) -> bool {
+        self.has(one) && self.has(other) && self.arguments.get(one) != self.arguments.get(other)
+    }
+
+    /// Whether a `NAME=VALUE` of `option` sets this attribute.
+    fn assigns(&self, option: &str, attribute: &str) -> bool {
+        self.has_value(option, |assignment| {
+            let name = assignment.split('=').next().unwrap_or_default().to_ascii_lowercase();
+            name.replace('-', "_").trim_start_matches("cka_") == attribute
+        })
+    }
+}
+
+fn option_words(long: &str, values: &[OsString]) -> Vec<OsString> {
+    let with_value =
+        |value: &OsString| OsString::from_iter([format!("--{long}=").as_ref(), value.as_os_str()]);
+    if values.is_empty() { vec![format!("--{long}").into()] } else { values.iter().map(with_value).collect() }
+}
+
+/// Options that have no effect on some commands.
+struct Rule {
+    /// Full names. An empty list stands for every command that has the options.
+    commands: &'static [&'static str],
+    options: &'static [&'static str],
+    applies: fn(&CommandLine) -> bool,
+    reason: &'static str,
+}
+
+const KEY_PASSWORD: &[&str] = &["--key-password-file", "--key-password-fd"];
+
+/// Some rows repeat a `requires` of clap, which does not enforce it once a conflicting argument is present.
+const RULES: &[Rule] = &[
+    Rule {
+        commands: &["init", "cluster activate"],
+        options: &["--user", "--role"],
+        applies: |_| true,
+        reason: "default_officer and default_user in the slot's configuration name the first users",
+    },
+    Rule {
+        commands: &["init"],
+        options: &["--password-file", "--password-fd"],
+        applies: |line| line.has_value("--reset-policy", |policy| policy == "quorum"),
+        reason: "with reset policy quorum only the officer is created, whose password is in --officer-password-file",
+    },
+    Rule {
+        commands: &["serve", "agent"],
+        options: &["--user"],
+        applies: |_| true,
+        reason: "it names a user of the token, not a Unix account, and this command logs nobody in",
+    },
+    Rule {
+        commands: &["serve"],
+        options: &["--slot"],
+        applies: |line| !line.has("--print-unit"),
+        reason: "the service serves every slot of its configuration",
+    },
+    Rule {
+        commands: &["login"],
+        options: &["--user"],
+        applies: |line| line.differ("name", "--user"),
+        reason: "the name after `login` takes precedence",
+    },
+    Rule {
+        commands: &["logout"],
+        options: &["--user"],
+        applies: |_| true,
+        reason: "this ends the terminal's own login; `strongroom serve logout NAME` ends a user's logins in programs",
+    },
+    Rule {
+        commands: &["slot info"],
+        options: &["--slot"],
+        applies: |line| line.differ("number", "--slot"),
+        reason: "the number after `slot info` takes precedence",
+    },
+    Rule {
+        commands: &["cluster clone"],
+        options: &["--passphrase-file", "--recovery-key", "--audit-key"],
+        applies: |line| !line.has("--from-backup"),
+        reason: "it applies only with --from-backup",
+    },
+    Rule {
+        commands: &["cluster clone"],
+        options: &["--wait"],
+        applies: |line| line.has("--from-backup"),
+        reason: "a clone from a backup needs no approval",
+    },
+    Rule {
+        commands: &["audit verify"],
+        options: &["--audit-key"],
+        applies: |line| !line.has("export"),
+        reason: "it verifies an exported file; the token's own log is verified with the token's key",
+    },
+    Rule {
+        commands: &["backup restore"],
+        options: &["--with-unknown"],
+        applies: |line| !line.has("--merge"),
+        reason: "it applies only with --merge",
+    },
+    Rule {
+        commands: &["crypto sign", "crypto verify", "crypto encrypt", "crypto decrypt", "crypto hash"],
+        options: &["--base64"],
+        applies: |line| !line.has("--data"),
+        reason: "it applies only to --data; a file is read as it is",
+    },
+    Rule {
+        commands: &["crypto verify"],
+        options: &["--out"],
+        applies: |_| true,
+        reason: "verifying writes no file; the exit code is the result",
+    },
+    Rule {
+        commands: &["key wrap", "key unwrap"],
+        options: &["--hash", "--mgf"],
+        applies: |line| line.has_value("method", |method| method.starts_with("aes-")),
+        reason: "AES key wrap uses no hash",
+    },
+    Rule {
+        commands: &["key wrap-for"],
+        options: KEY_PASSWORD,
+        applies: |line| line.has("--secret"),
+        reason: "with --secret the file is taken as the key itself, and is not decrypted",
+    },
+    Rule {
+        commands: &["key import secret", "key import wrapped", "key import pkcs11"],
+        options: KEY_PASSWORD,
+        applies: |_| true,
+        reason: "this command reads no password-protected file",
+    },
+    Rule {
+        commands: &["key import secret", "key import wrapped", "key unwrap"],
+        options: &["--beside"],
+        applies: |_| true,
+        reason: "this command imports no certificate",
+    },
+    Rule {
+        commands: &["certificate import"],
+        options: &["--attributes", "--share-with"],
+        applies: |_| true,
+        reason: "it applies to keys, and this command imports only certificates",
+    },
+    Rule {
+        commands: &[],
+        options: &["--label"],
+        applies: |line| line.assigns("--attributes", "label"),
+        reason: "the label in --attributes takes precedence",
+    },
+    Rule {
+        commands: &[],
+        options: &["--private-label"],
+        applies: |line| line.assigns("--private-attributes", "label"),
+        reason: "the label in --private-attributes takes precedence",
+    },
+    Rule {
+        commands: &[],
+        options: &["--public-label"],
+        applies: |line| line.assigns("--public-attributes", "label"),
+        reason: "the label in --public-attributes takes precedence",
+    },
+    Rule {
+        commands: &[],
+        options: &["--id"],
+        applies: |line| {
+            line.assigns("--attributes", "id")
+                || line.assigns("--private-attributes", "id") && line.assigns("--public-attributes", "id")
+        },
+        reason: "the id among the attributes takes precedence",
+    },
+];
+
+/// What is known about one option of the running command.
+enum Status {
+    Given,
+    Ignored(String),
+    /// It had an effect, or the warning was shown.
+    Settled,
+}
+
+static OPTIONS: Mutex<BTreeMap<String, Status>> = Mutex::new(BTreeMap::new());
+
+/// Starts a command, and warns by [`RULES`]. That happens at once, because a service never reaches its end.
+pub fn begin(line: &CommandLine) {
+    *locked(&OPTIONS) = line.arguments.keys().map(|name| (name.clone(), Status::Given)).collect();
+    for rule in RULES {
+        if (rule.commands.is_empty() || rule.commands.contains(&&*line.command)) && (rule.applies)(line) {
+            rule.options.iter().for_each(|option| unless(false, option, rule.reason));
+        }
+    }
+    report();
+}
+
+/// Records whether an option such as `--aad` has an effect. [`report`] warns of it if it was given, and no call found it used:
+/// an option that applies to one of several files is not ignored.
+pub fn unless(is_used: bool, option: &str, reason: &str) {
+    match locked(&OPTIONS).get_mut(option) {
+        Some(status) if is_used => *status = Status::Settled,
+        Some(status @ Status::Given) => *status = Status::Ignored(reason.to_owned()),
+        _ => {}
+    }
+}
+
+/// Writes the pending warnings to standard error.
+pub fn report() {
+    for (option, status) in locked(&OPTIONS).iter_mut() {
+        if let Status::Ignored(reason) = status {
+            tell(format_args!("strongroom: {option} has no effect: {reason}.\n"));
+            *status = Status::Settled;
+        }
+    }
+}

@@ -1,0 +1,166 @@
+//! `strongroom init`: makes a token with an officer and a user in one step, and says what to do first.
+
+use crate::cluster::{PolicyName, activate_without_user, activated, label, policy, threshold};
+use crate::context::Context;
+use crate::identity::{Identity, password_lengths, variable};
+use crate::output::{Answer, Failure, Outcome, tell};
+use crate::wording::{self, bad_length};
+use crate::{Run, ask};
+use clap::ValueEnum;
+use cryptoki_sys::CKU_SO;
+use serde_json::json;
+use strongroom_base::error::Error;
+use strongroom_crypto::Secret;
+use strongroom_model::config::ResetPolicy;
+use strongroom_model::token::Role;
+use strongroom_token::Access;
+
+/// The officer's password comes from STRONGROOM_OFFICER_PASSWORD or --officer-password-file, the user's from
+/// STRONGROOM_PASSWORD or --password-file; what is not there is asked for.
+#[derive(clap::Args)]
+#[command(
+    after_help = "One choice cannot be undone: the reset policy says whether an officer can give a user a new password and \
+                  keep the user's keys (the default). If you type the passwords at a terminal, you are asked for it; \
+                  otherwise --reset-policy or `reset_policy` in the slot's configuration decides."
+)]
+pub struct Init {
+    /// The token's label, which programs show; at most 32 bytes.
+    #[arg(long, default_value = "strongroom", value_parser = label)]
+    label: String,
+    /// What an officer's new password for a user does to the user's keys; for good. With `quorum`, only the first officer
+    /// is created [default: the configuration's, which is keeps unless it says otherwise].
+    #[arg(long, value_enum, value_name = "POLICY")]
+    reset_policy: Option<PolicyName>,
+    /// With `quorum`: how many officers reset a password together [default: 2].
+    #[arg(long, value_name = "NUMBER", requires = "reset_policy", value_parser = threshold())]
+    reset_threshold: Option<u32>,
+    /// Succeed without a change if the slot has a token already, whatever its label, users and reset policy are.
+    #[arg(long)]
+    skip_existing: bool,
+}
+
+const POLICIES: &str = "\
+Who may give a user a new password, and what happens to the user's keys? This cannot be changed later.
+  keeps     Any one officer. The keys stay, so that officer can then use them.
+  quorum    Two officers together. The keys stay. You create more officers before the first user.
+  destroys  Any one officer. The user's private keys are destroyed.
+";
+
+/// What a new user does first.
+const NEXT: &str = "\
+strongroom key create signing
+strongroom crypto sign signing --data \"a contract\" --out contract.sig
+strongroom crypto verify signing --data \"a contract\" --signature-path contract.sig";
+
+impl Init {
+    /// If the slot has a token: the answer for --skip-existing, else a failure.
+    fn existing(&self, context: &mut Context) -> Result<Option<Answer>, Failure> {
+        let token = context.token()?;
+        let Some(info) = token.info().ok().filter(|info| !info.serial.is_empty()) else { return Ok(None) };
+        let sentence = format!(
+            "The token {} in {} is active already; nothing was changed.",
+            info.label,
+            token.path().display()
+        );
+        if !self.skip_existing {
+            return Err(Failure::new(sentence).next(
+                "use it: `strongroom status` describes it. Scripts say --skip-existing. For a second token, add a [[slot]] to the \
+                 configuration.",
+            ));
+        }
+        Ok(Some(Answer::done(
+            sentence,
+            json!({ "label": info.label, "serial": info.serial, "skipped": true }),
+        )))
+    }
+}
+
+impl Run for Init {
+    fn run(&self, context: &mut Context) -> Outcome {
+        let slot = context.slot()?;
+        let given_policy = policy(self.reset_policy, self.reset_threshold)?;
+        if let Some(answer) = self.existing(context)? {
+            return Ok(answer);
+        }
+        if let (None, ResetPolicy::Quorum { threshold }) = (given_policy, slot.reset_policy) {
+            return Err(Failure::new(format!(
+                "A token with reset policy quorum needs {threshold} officers first."
+            ))
+            .next("`strongroom cluster activate`, then `strongroom user create NAME --role CO`."));
+        }
+        context.must_be_absent()?;
+        let (officer, user) = (&slot.default_officer, &slot.default_user);
+        let identity = context.options.identity.clone();
+        // Each password is checked before the next one is asked for, and before anything is made.
+        let fits = |password: Secret| match password_lengths(&slot).contains(&password.len()) {
+            true => Ok(password),
+            false => Err(bad_length(slot.min_pin_length)),
+        };
+        let officer_password = identity.officers_first_password(&slot).and_then(fits)?;
+        if let Some(quorum @ ResetPolicy::Quorum { .. }) = given_policy {
+            return activate_without_user(context, &self.label, quorum, &officer_password);
+        }
+        if ask::is_somebody_there() && !has_user_password(&identity) {
+            tell(format_args!(
+                "The crypto user \"{user}\" owns and uses keys. Programs give this password as their PIN.\n"
+            ));
+        }
+        let password = identity.new_password(&slot, None, user, false).and_then(fits)?;
+        // The question comes after the passwords, so that input which was prepared for their prompts cannot answer it.
+        let asks = slot.reset_policy == ResetPolicy::Keeps && !context.options.json && is_typing(&identity);
+        let reset_policy = match given_policy {
+            Some(given) => given,
+            None if asks => ask_reset_policy()?,
+            None => slot.reset_policy,
+        };
+        if matches!(reset_policy, ResetPolicy::Quorum { .. }) {
+            let answer = activate_without_user(context, &self.label, reset_policy, &officer_password)?;
+            return Ok(
+                answer.and(format!("The user {user} was not created: a quorum needs its officers first."))
+            );
+        }
+        activated(context, &self.label, reset_policy, &officer_password)?;
+        let session = context.session()?.handle()?;
+        let (library, token) = (context.library()?, context.ready_token()?);
+        library.login(session, CKU_SO, Some(officer), &officer_password)?;
+        let login = library.logged_in(slot.id)?.ok_or(Error::UserNotLoggedIn)?;
+        let access = Access { login: Some(&login), write: true, session };
+        let made = token.create_user(access, user, Role::User, &password);
+        library.logout(session)?;
+        made?;
+        let sentence = format!(
+            "The token {} is ready: {user} owns and uses keys, the officer {officer} manages users.\n{}\nNext:\n{}",
+            self.label,
+            wording::seal_advice(&slot.seal),
+            NEXT.lines().map(|line| format!("  {line}\n")).collect::<String>()
+        );
+        let next: Vec<_> = NEXT.lines().collect();
+        let data = json!({
+            "label": self.label, "officer": officer, "user": user, "serial": token.info()?.serial, "next": next,
+            "reset_policy": wording::reset_policy(reset_policy)
+        });
+        Ok(Answer::done(sentence, data))
+    }
+}
+
+/// Whether a person types at least one of the two passwords. A script that gives both is asked nothing, even at a terminal.
+fn is_typing(identity: &Identity) -> bool {
+    ask::is_somebody_there()
+        && !(has_user_password(identity) && identity.gives_password(Some(Role::Officer), true))
+}
+
+fn has_user_password(identity: &Identity) -> bool {
+    identity.gives_password(Some(Role::User), false) || variable("STRONGROOM_NEW_PASSWORD").is_some()
+}
+
+/// An empty answer, or the end of the input, chooses the default.
+fn ask_reset_policy() -> Result<ResetPolicy, Failure> {
+    tell(POLICIES);
+    loop {
+        let answer = ask::answer("Reset policy (keeps, quorum or destroys) [keeps]: ");
+        let name = PolicyName::from_str(&answer, true).ok();
+        if name.is_some() || answer.is_empty() {
+            return Ok(policy(name, None)?.unwrap_or(ResetPolicy::Keeps));
+        }
+    }
+}

@@ -1,0 +1,202 @@
+//! `strongroom interactive`: the same commands at a prompt, with history and completion. A login lasts until
+//! logout. No command takes a password as part of its line, so the history has none.
+
+use crate::context::{Context, Options};
+use crate::output::{self, Answer, Failure, Outcome};
+use crate::{Arguments, Run, ask};
+use clap::CommandFactory;
+use rustyline::completion::{Completer, Pair};
+use rustyline::error::ReadlineError;
+use rustyline::highlight::Highlighter;
+use rustyline::hint::Hinter;
+use rustyline::history::FileHistory;
+use rustyline::validate::Validator;
+use rustyline::{Config, Editor, Helper};
+use std::path::PathBuf;
+use std::process::ExitCode;
+use strongroom_model::config;
+
+#[derive(clap::Args)]
+#[command(
+    after_help = "With commands from a pipe or a file, all lines run, and the exit code is 1 if any of them failed."
+)]
+pub struct Interactive {
+    /// Keep no history.
+    #[arg(long)]
+    no_history: bool,
+}
+
+struct Words {
+    command: clap::Command,
+}
+
+impl Helper for Words {}
+impl Highlighter for Words {}
+impl Validator for Words {}
+
+impl Hinter for Words {
+    type Hint = String;
+}
+
+impl Completer for Words {
+    type Candidate = Pair;
+
+    fn complete(
+        &self,
+        line: &str,
+        position: usize,
+        _: &rustyline::Context<'_>,
+    ) -> rustyline::Result<(usize, Vec<Pair>)> {
+        let before = &line[..position];
+        let start = before.rfind(char::is_whitespace).map_or(0, |space| space + 1);
+        Ok((start, candidates(&self.command, &before[..start], &before[start..])))
+    }
+}
+
+/// The commands, options and values that may come next.
+fn candidates(root: &clap::Command, before: &str, begun: &str) -> Vec<Pair> {
+    let mut command = root;
+    let mut last = None;
+    for word in before.split_whitespace() {
+        command = command.find_subcommand(word).unwrap_or(command);
+        last = word.strip_prefix("--");
+    }
+    let long = |argument: &&clap::Arg| argument.get_long().is_some() && !argument.is_hide_set();
+    let options =
+        || command.get_arguments().chain(root.get_arguments().filter(|a| a.is_global_set())).filter(long);
+    let valued =
+        options().find(|argument| argument.get_long() == last && argument.get_action().takes_values());
+    let values = |argument: &clap::Arg| {
+        let values = argument.get_possible_values();
+        values.iter().map(|value| value.get_name().to_owned()).collect::<Vec<_>>()
+    };
+    let mut words: Vec<String> = match valued {
+        Some(argument) => values(argument),
+        None if begun.starts_with('-') => {
+            options().filter_map(|argument| Some(format!("--{}", argument.get_long()?))).collect()
+        }
+        None => {
+            let names = command.get_subcommands().map(|command| command.get_name().to_owned());
+            names.chain(command.get_positionals().flat_map(values)).collect()
+        }
+    };
+    words.retain(|word| word.starts_with(begun));
+    words.sort();
+    words.dedup();
+    words.into_iter().map(|word| Pair { display: word.clone(), replacement: word + " " }).collect()
+}
+
+/// The file of earlier lines: `$XDG_STATE_HOME/strongroom/history`.
+fn history() -> Option<PathBuf> {
+    let home = || config::variable("HOME").map(|home| PathBuf::from(home).join(".local/state"));
+    let folder = config::variable("XDG_STATE_HOME").map(PathBuf::from).or_else(home)?.join("strongroom");
+    std::fs::create_dir_all(&folder).ok()?;
+    Some(folder.join("history"))
+}
+
+/// Whether a line may go into the history. Data to sign or encrypt may be secret, so a line with --data may not.
+fn may_be_kept(words: &[String]) -> bool {
+    !words.iter().any(|word| word == "--data" || word.starts_with("--data="))
+}
+
+fn prompt(context: &mut Context) -> String {
+    match context.logged_in() {
+        Ok(Some(login)) => format!("{} ({})> ", login.name, login.role.short()),
+        _ => "strongroom> ".into(),
+    }
+}
+
+impl Run for Interactive {
+    fn run(&self, context: &mut Context) -> Outcome {
+        if context.interactive {
+            return Err(Failure::usage("This is the interactive mode already."));
+        }
+        context.interactive = true;
+        let failed = |e: ReadlineError| Failure::new(format!("The terminal does not work: {e}."));
+        let config = Config::builder().history_ignore_space(true).auto_add_history(false).build();
+        let mut editor = Editor::<Words, FileHistory>::with_config(config).map_err(failed)?;
+        editor.set_helper(Some(Words { command: built() }));
+        let history = history().filter(|_| !self.no_history);
+        if let Some(path) = &history {
+            // Fails the first time, when there is no history yet.
+            let _ = editor.load_history(path);
+        }
+        let base = context.options.clone();
+        let mut any_failed = false;
+        loop {
+            match editor.readline(&prompt(context)) {
+                Ok(line) => {
+                    let words = shlex::split(&line);
+                    if words.as_ref().is_some_and(|words| may_be_kept(words)) {
+                        let _ = editor.add_history_entry(&line);
+                    }
+                    let Some(code) = run_line(context, &base, words) else { break };
+                    any_failed |= code != ExitCode::SUCCESS;
+                }
+                // Control-C discards the line, control-D ends the program.
+                Err(ReadlineError::Interrupted) => {}
+                Err(ReadlineError::Eof) => break,
+                Err(error) => return Err(failed(error)),
+            }
+        }
+        if let Some(path) = &history {
+            // A user whose history cannot be written works without it.
+            let _ = editor.save_history(path);
+        }
+        // A person at the prompt has seen each failure. A script has only the exit code.
+        if any_failed && !ask::is_somebody_there() { Err(Failure::reported()) } else { Ok(Answer::silence()) }
+    }
+}
+
+/// The description of all commands, for completion.
+fn built() -> clap::Command {
+    let mut command = Arguments::command();
+    command.build();
+    command
+}
+
+/// Runs one line. Returns its exit code, or `None` if it ends the interactive mode.
+fn run_line(context: &mut Context, base: &Options, words: Option<Vec<String>>) -> Option<ExitCode> {
+    let Some(words) = words else {
+        return Some(output::show(&Err(Failure::usage("A quotation mark is not closed.")), base.json));
+    };
+    match words.first().map(String::as_str) {
+        None => return Some(ExitCode::SUCCESS),
+        Some("exit" | "quit") => return None,
+        Some(_) => {}
+    }
+    let words: Vec<_> = words.into_iter().skip_while(|word| word == "strongroom").collect();
+    match Arguments::from_words(&mut Arguments::command(), ["strongroom".to_owned()].iter().chain(&words)) {
+        Ok(arguments) => {
+            context.options = merged(base, arguments.options.clone());
+            output::name_token(context.options.config.as_deref(), context.options.slot);
+            Some(output::show(&command_outcome(&arguments, context, base), context.options.json))
+        }
+        Err(error) => Some(output::show_usage(error, &words, base.json)),
+    }
+}
+
+fn command_outcome(arguments: &Arguments, context: &mut Context, base: &Options) -> Outcome {
+    if context.options.config != base.config {
+        return Err(Failure::usage("The configuration is chosen when the interactive mode starts."));
+    }
+    arguments.execute(context)
+}
+
+/// The options of a line, completed by those that `strongroom interactive` was started with.
+fn merged(base: &Options, mut line: Options) -> Options {
+    line.config = line.config.or_else(|| base.config.clone());
+    line.slot = line.slot.or(base.slot);
+    line.json |= base.json;
+    let (own, given) = (&mut line.identity, base.identity.clone());
+    own.user = own.user.take().or(given.user);
+    own.role = own.role.or(given.role);
+    if own.password_file.is_none() && own.password_fd.is_none() {
+        (own.password_file, own.password_fd) = (given.password_file, given.password_fd);
+    }
+    if own.officer_password_file.is_none() && own.officer_password_fd.is_none() {
+        own.officer_password_file = given.officer_password_file;
+        own.officer_password_fd = given.officer_password_fd;
+    }
+    line
+}

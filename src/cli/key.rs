@@ -1,0 +1,234 @@
+//! `strongroom key`: make, import, wrap and list keys, and say who may use them.
+
+mod algorithm;
+pub mod attributes;
+mod create;
+mod describe;
+pub mod find;
+pub mod generate;
+pub mod import;
+pub mod key_stores;
+mod lifecycle;
+mod list;
+mod method;
+pub mod names;
+mod refusal;
+#[cfg(unix)]
+mod replicate;
+mod result;
+mod rotate;
+pub mod state;
+mod transport;
+mod versions;
+mod wrap;
+
+pub use result::written;
+
+use crate::Run;
+use crate::context::Context;
+use crate::output::{Answer, Outcome};
+use find::{find_one, the_one};
+use list::list;
+use refusal::refused_to;
+use serde_json::json;
+use std::io::IsTerminal;
+use std::path::PathBuf;
+use strongroom_base::error::Error;
+use strongroom_model::object::attribute::CKA_STRONGROOM_OWNER;
+use versions::Only;
+
+#[derive(clap::Subcommand)]
+pub enum Command {
+    /// List the keys you own, those shared with you, and public keys.
+    ///
+    /// ID is CKA_UNIQUE_ID. A terminal also shows KEY ID, the CKA_ID of pkcs11-tool and URIs. Either names a key, as its
+    /// label does.
+    /// A terminal shows a key pair in one row; a pipe and --json get a row for each half.
+    List {
+        /// Only keys whose label contains this text, in upper or lower case.
+        #[arg(value_name = "TEXT")]
+        search: Option<String>,
+        /// Only keys with this attribute or id: attr.NAME=VALUE or key-reference=ID.
+        #[arg(long, num_args = 1.., value_name = "FILTER", value_parser = attributes::filter)]
+        filter: Vec<attributes::Assignment>,
+    },
+    /// Make a key or a key pair.
+    #[command(visible_alias = "generate", override_usage = "strongroom key create <LABEL> [OPTIONS]")]
+    Create(create::Create),
+    /// Make a secret key, with every option.
+    #[command(subcommand)]
+    GenerateSymmetric(generate::Symmetric),
+    /// Make a key pair, with every option.
+    #[command(subcommand)]
+    GenerateAsymmetricPair(generate::Pair),
+    Import(import::Import),
+    /// Receive keys that others wrap for this token.
+    #[command(subcommand)]
+    Transport(transport::Command),
+    /// Wrap a key file for someone's transport key; needs no token.
+    WrapFor(transport::WrapFor),
+    /// Export a key of yours, wrapped (encrypted) by another key.
+    Wrap(wrap::Wrap),
+    /// Import a key that a key of the token unwraps.
+    Unwrap(wrap::Unwrap),
+    /// Change an attribute of a key of yours; an officer says which keys are trusted.
+    SetAttribute(attributes::SetAttribute),
+    /// Write the public half of a key pair as PEM.
+    #[command(visible_alias = "export")]
+    GenerateFile {
+        /// The key's label or its id.
+        key: String,
+        /// The file's form.
+        #[arg(long, value_enum, default_value = "pem")]
+        encoding: FileEncoding,
+        /// The file to write [default: standard output].
+        #[arg(long = "out", alias = "path", value_name = "FILE")]
+        path: Option<PathBuf>,
+    },
+    /// Show what a key is, whose it is, and who may use it.
+    Info {
+        /// The key's label or its id (CKA_UNIQUE_ID).
+        key: String,
+        /// Which of the keys of that name [default: private or secret].
+        #[arg(long, value_parser = attributes::class)]
+        class: Option<u64>,
+    },
+    /// Let other users use a key of yours, with all its versions; they can do nothing else with it.
+    #[command(override_usage = "strongroom key share [OPTIONS] <KEY> <NAME>...")]
+    Share(Sharing),
+    /// End other users' use of a key of yours.
+    #[command(override_usage = "strongroom key unshare [OPTIONS] <KEY> <NAME>...")]
+    Unshare(Sharing),
+    /// Give a key of yours to another owner, with all its versions, public keys and certificates.
+    Transfer {
+        /// The key's label or its id.
+        key: String,
+        /// The new owner, a crypto user (CU).
+        #[arg(long, value_name = "NAME")]
+        to: String,
+        #[command(flatten)]
+        only: Only,
+    },
+    /// Copy a key to a clone of this token, a cluster that was made as a copy of this one.
+    ///
+    /// All versions go with it, with their public keys and certificates.
+    ///
+    /// Its owner does, or an officer, who names it by its id. The owner and those it is shared with must be there.
+    #[cfg(unix)]
+    Replicate {
+        /// The key's label or its id.
+        key: String,
+        #[command(flatten)]
+        to: replicate::KeyTo,
+    },
+    #[command(flatten)]
+    Lifecycle(lifecycle::Command),
+}
+
+/// A key and users.
+#[derive(clap::Args)]
+pub struct Sharing {
+    /// The key's label or its id.
+    key: String,
+    /// The users (CU).
+    #[arg(value_name = "NAME", required_unless_present = "with")]
+    names: Vec<String>,
+    /// The same users as an option.
+    #[arg(long, hide = true, num_args = 1.., value_name = "NAME")]
+    with: Vec<String>,
+    #[command(flatten)]
+    only: Only,
+}
+
+impl Sharing {
+    fn names(&self) -> Vec<String> {
+        [&self.names[..], &self.with].concat()
+    }
+}
+
+#[derive(Clone, Copy, clap::ValueEnum)]
+pub enum FileEncoding {
+    Pem,
+}
+
+impl Run for Command {
+    fn run(&self, context: &mut Context) -> Outcome {
+        match self {
+            Command::Create(command) => command.run(context),
+            Command::GenerateSymmetric(command) => command.run(context),
+            Command::GenerateAsymmetricPair(command) => command.run(context),
+            Command::Import(command) => command.run(context),
+            Command::Transport(command) => command.run(context),
+            Command::WrapFor(command) => command.run(context),
+            Command::Wrap(command) => command.run(context),
+            Command::Unwrap(command) => command.run(context),
+            Command::SetAttribute(command) => command.run(context),
+            #[cfg(unix)]
+            Command::Replicate { key, to } => replicate::key(context, key, to),
+            Command::GenerateFile { key, path, encoding: FileEncoding::Pem } => {
+                describe::export(context, key, path.as_deref())
+            }
+            custody => custody.of_person(context),
+        }
+    }
+}
+
+impl Command {
+    /// The subcommands that work on keys of the token.
+    fn of_person(&self, context: &mut Context) -> Outcome {
+        let session = context.user_session()?;
+        let is_for_terminal = !context.options.json && std::io::stdout().is_terminal();
+        match self {
+            Command::Lifecycle(command) => command.run(&session),
+            Command::List { search, filter } => list(&session, filter, search.as_deref(), is_for_terminal),
+            Command::Info { key, class } => {
+                let found = match class {
+                    Some(class) => find_one(&session, key, &[*class])?,
+                    None => the_one(&session, key)?,
+                };
+                describe::info(&session, found)
+            }
+            Command::Share(sharing) => {
+                let (key, names) = (&sharing.key, sharing.names());
+                let found = the_one(&session, key)?;
+                let owner = state::text(&session, found, CKA_STRONGROOM_OWNER)?;
+                if names.iter().all(|name| *name == owner) {
+                    return Ok(key_answer(format!("{key} is {owner}'s own."), key, &names));
+                }
+                let meant = sharing.only.of(&session, found)?;
+                session.share(found, &*names).map_err(|error| refused_to(&session, found, error, key))?;
+                Ok(meant.with_versions(key_answer(
+                    format!("{key} may be used by {}.", names.join(", ")),
+                    key,
+                    &names,
+                )))
+            }
+            Command::Unshare(sharing) => {
+                let (key, names) = (&sharing.key, sharing.names());
+                let found = the_one(&session, key)?;
+                let meant = sharing.only.of(&session, found)?;
+                session.unshare(found, &*names).map_err(|error| refused_to(&session, found, error, key))?;
+                Ok(meant.with_versions(key_answer(
+                    format!("{key} can be used no more by {}.", names.join(", ")),
+                    key,
+                    &names,
+                )))
+            }
+            Command::Transfer { key, to, only } => {
+                let found = the_one(&session, key)?;
+                let meant = only.of(&session, found)?;
+                session.transfer(found, to).map_err(|error| refused_to(&session, found, error, key))?;
+                Ok(meant.with_versions(key_answer(
+                    format!("{key} is {to}'s now."),
+                    key,
+                    std::slice::from_ref(to),
+                )))
+            }
+            _ => Err(Error::GeneralError.into()),
+        }
+    }
+}
+
+fn key_answer(sentence: String, key: &str, names: &[String]) -> Answer {
+    Answer::done(sentence, json!({ "key": key, "usernames": names }))
+}

@@ -1,0 +1,102 @@
+//! The names of key algorithms, as `key list` prints them and `key create --type` reads them: P-256, RSA-3072, AES-256.
+
+use cryptoki_sys::*;
+use strongroom_crypto::{Curve, Edwards, Montgomery, ml_dsa, ml_kem, slh_dsa};
+use strongroom_model::mechanism;
+use strongroom_model::object::Value;
+use strongroom_model::object::attribute::AttributeType;
+
+/// The length of the secret that `key create --type HMAC` makes.
+pub const HMAC_BYTES: u64 = 32;
+
+/// The algorithm of a key with these attributes, if there is a more exact name than that of its CKA_KEY_TYPE.
+pub fn name<'a>(attribute: impl Fn(AttributeType) -> Option<&'a Value>) -> Option<String> {
+    let bytes = |kind| attribute(kind).and_then(Value::bytes);
+    let number = |kind| match attribute(kind) {
+        Some(Value::Ulong(number)) => Some(*number),
+        _ => None,
+    };
+    let is_set = |candidate: u64| number(CKA_PARAMETER_SET) == Some(candidate);
+    Some(match number(CKA_KEY_TYPE)? {
+        CKK_RSA => {
+            let modulus = bytes(CKA_MODULUS)?;
+            let first = modulus.iter().position(|byte| *byte != 0)?;
+            format!("RSA-{}", (modulus.len() - first) * 8 - modulus[first].leading_zeros() as usize)
+        }
+        CKK_EC => curve_name(Curve::from_params(bytes(CKA_EC_PARAMS)?)?).into(),
+        CKK_EC_EDWARDS => match Edwards::from_params(bytes(CKA_EC_PARAMS)?)? {
+            Edwards::Ed25519 => "Ed25519".into(),
+            Edwards::Ed448 => "Ed448".into(),
+        },
+        CKK_EC_MONTGOMERY => match Montgomery::from_params(bytes(CKA_EC_PARAMS)?)? {
+            Montgomery::X25519 => "X25519".into(),
+            Montgomery::X448 => "X448".into(),
+        },
+        CKK_ML_DSA => {
+            ml_dsa_name(ml_dsa::Set::ALL.into_iter().find(|set| is_set(mechanism::ml_dsa::number(*set)))?)
+                .into()
+        }
+        CKK_ML_KEM => {
+            ml_kem_name(ml_kem::Set::ALL.into_iter().find(|set| is_set(mechanism::ml_kem::number(*set)))?)
+                .into()
+        }
+        CKK_SLH_DSA => {
+            let set = slh_dsa::Set::ALL.into_iter().find(|set| is_set(mechanism::slh_dsa::number(*set)))?;
+            format!("SLH-DSA-{}", slh_dsa_name(set).replace("sha2", "SHA2").replace("shake", "SHAKE"))
+        }
+        CKK_AES => format!("AES-{}", number(CKA_VALUE_LEN)? * 8),
+        CKK_GENERIC_SECRET => match number(CKA_VALUE_LEN)? {
+            HMAC_BYTES => "HMAC".into(),
+            length => format!("generic-secret-{}", length * 8),
+        },
+        _ => return None,
+    })
+}
+
+pub fn curve_name(curve: Curve) -> &'static str {
+    match curve {
+        Curve::P224 => "P-224",
+        Curve::P256 => "P-256",
+        Curve::P384 => "P-384",
+        Curve::P521 => "P-521",
+        Curve::Secp256k1 => "secp256k1",
+        Curve::BrainpoolP256 => "brainpoolP256r1",
+        Curve::BrainpoolP320 => "brainpoolP320r1",
+        Curve::BrainpoolP384 => "brainpoolP384r1",
+        Curve::BrainpoolP512 => "brainpoolP512r1",
+    }
+}
+
+pub fn ml_dsa_name(set: ml_dsa::Set) -> &'static str {
+    match set {
+        ml_dsa::Set::MlDsa44 => "ML-DSA-44",
+        ml_dsa::Set::MlDsa65 => "ML-DSA-65",
+        ml_dsa::Set::MlDsa87 => "ML-DSA-87",
+    }
+}
+
+/// The parameter set as the command writes it; FIPS 205 has capitals.
+pub fn slh_dsa_name(set: slh_dsa::Set) -> &'static str {
+    match set {
+        slh_dsa::Set::Sha2_128s => "sha2-128s",
+        slh_dsa::Set::Sha2_128f => "sha2-128f",
+        slh_dsa::Set::Sha2_192s => "sha2-192s",
+        slh_dsa::Set::Sha2_192f => "sha2-192f",
+        slh_dsa::Set::Sha2_256s => "sha2-256s",
+        slh_dsa::Set::Sha2_256f => "sha2-256f",
+        slh_dsa::Set::Shake128s => "shake-128s",
+        slh_dsa::Set::Shake128f => "shake-128f",
+        slh_dsa::Set::Shake192s => "shake-192s",
+        slh_dsa::Set::Shake192f => "shake-192f",
+        slh_dsa::Set::Shake256s => "shake-256s",
+        slh_dsa::Set::Shake256f => "shake-256f",
+    }
+}
+
+pub fn ml_kem_name(set: ml_kem::Set) -> &'static str {
+    match set {
+        ml_kem::Set::MlKem512 => "ML-KEM-512",
+        ml_kem::Set::MlKem768 => "ML-KEM-768",
+        ml_kem::Set::MlKem1024 => "ML-KEM-1024",
+    }
+}

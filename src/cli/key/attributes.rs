@@ -1,0 +1,303 @@
+//! Attributes in words: `NAME=VALUE` as in CloudHSM's command, `key set-attribute`, and filters.
+
+use super::find::{CLASSES, called, find_one, tell_namesakes};
+use super::names;
+use super::versions::Only;
+use crate::Run;
+use crate::context::{Context, LoggedIn};
+use crate::mechanism::{key_type, named as mechanism};
+use crate::output::{Answer, Failure, Outcome, notice};
+use crate::parameters::hex;
+use cryptoki_sys::*;
+use serde_json::json;
+use strongroom_base::error::Error;
+use strongroom_base::format;
+use strongroom_client::admin::Session;
+use strongroom_crypto::{Curve, der};
+use strongroom_model::Id;
+use strongroom_model::mechanism::all;
+use strongroom_model::object::attribute::{
+    AttributeType, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_SHARED_WITH, KNOWN,
+};
+use strongroom_model::object::restrictions::is_one;
+use strongroom_model::object::{Shape, Value};
+use strongroom_model::token::Role;
+
+/// The DER tag (X.680 §8.6).
+const PRINTABLE_STRING: u8 = 0x13;
+
+/// An attribute and its wanted value.
+pub type Assignment = (AttributeType, Value);
+
+#[derive(clap::Args)]
+pub struct SetAttribute {
+    /// The key's label or its id; an officer names a user's secret key by its id, to trust it.
+    key: String,
+    /// Such as label, extractable or trusted; with or without CKA_.
+    #[arg(long)]
+    name: String,
+    /// true or false, a text, hex after 0x, a date (2030-12-31).
+    #[arg(long, allow_hyphen_values = true)]
+    value: String,
+    /// Which of the keys of that name [default: private or secret; an officer: public].
+    #[arg(long, value_parser = class)]
+    class: Option<u64>,
+    #[command(flatten)]
+    only: Only,
+}
+
+/// The class in a word: `private`, `secret-key` and so on.
+pub fn class(text: &str) -> Result<u64, String> {
+    let plain = text.trim_end_matches("-key");
+    let found = CLASSES.iter().find(|(name, _)| *name == plain);
+    found.map(|(_, class)| *class).ok_or_else(|| "a class is private, secret or public".into())
+}
+
+/// The attribute with this name: `label`, `wrap-with-trusted`, `CKA_END_DATE`, or a field of `key info`.
+fn named(name: &str) -> Result<(AttributeType, Shape), String> {
+    let plain = name.to_ascii_uppercase().replace(['-', ' '], "_");
+    let plain = match plain.trim_start_matches("CKA_") {
+        "KEY_ID" => "ID",
+        "TYPE" => "KEY_TYPE",
+        "OWNER" => "STRONGROOM_OWNER",
+        plain => plain,
+    };
+    let found = KNOWN.iter().find(|(_, known, _)| known.trim_start_matches("CKA_") == plain);
+    found.map(|(kind, _, shape)| (*kind, *shape)).ok_or_else(|| format!("there is no attribute {name}"))
+}
+
+fn flag(text: &str) -> Option<bool> {
+    match text {
+        "true" | "yes" | "1" => Some(true),
+        "false" | "no" | "0" => Some(false),
+        _ => None,
+    }
+}
+
+/// A day of the calendar, YYYY-MM-DD or YYYYMMDD; an empty text removes the date.
+fn date(text: &str) -> Option<Value> {
+    let digits = text.replace('-', "");
+    let whole: [u8; 8] = match digits.is_empty() {
+        true => return Some(Value::Date(None)),
+        false => digits.into_bytes().try_into().ok()?,
+    };
+    let day = std::str::from_utf8(&whole).ok()?;
+    let day = format!("{}-{}-{}T00:00:00Z", day.get(..4)?, day.get(4..6)?, day.get(6..)?);
+    humantime::parse_rfc3339(&day).ok()?;
+    Some(Value::Date(Some(whole)))
+}
+
+fn number(kind: AttributeType, text: &str) -> Option<u64> {
+    match kind {
+        CKA_CLASS => class(text).ok(),
+        CKA_KEY_TYPE => key_type(text),
+        _ => text.parse().ok(),
+    }
+}
+
+/// Reads the value of an attribute as a person writes it.
+pub fn parse(name: &str, text: &str) -> Result<Assignment, String> {
+    let (kind, shape) = named(name)?;
+    let wrong = |wanted: &str| format!("{name} is {wanted}, and not {text:?}");
+    let value = match shape {
+        Shape::Bool => flag(text).map(Value::Bool).ok_or_else(|| wrong("true or false"))?,
+        Shape::Ulong => number(kind, text).map(Value::Ulong).ok_or_else(|| wrong("a number or its name"))?,
+        Shape::Date => date(text).ok_or_else(|| wrong("a day such as 2030-12-31"))?,
+        Shape::Bytes => match text.strip_prefix("0x") {
+            Some(digits) => Value::Bytes(hex(digits).map_err(|_| wrong("a text, or hex after 0x"))?.0),
+            None => Value::Bytes(text.as_bytes().to_vec()),
+        },
+        Shape::Mechanisms => {
+            let words = text.split(',').map(str::trim).filter(|word| !word.is_empty());
+            let found = words.map(|word| Some(mechanism(word).ok()?.id));
+            Value::Mechanisms(found.collect::<Option<_>>().ok_or_else(|| wrong("mechanisms, with commas"))?)
+        }
+        Shape::Secret => return Err(format!("{name} is key material: `strongroom key import` brings it")),
+        Shape::Template => return Err(format!("{name} is a template, which programs set")),
+    };
+    Ok((kind, value))
+}
+
+fn pair(text: &str) -> Result<Assignment, String> {
+    let (name, value) = text.split_once('=').ok_or("this is no NAME=VALUE")?;
+    parse(name, value)
+}
+
+/// `NAME=VALUE` for a new key. Refuses token=false: a session key would be gone when the command ends.
+pub fn assignment(text: &str) -> Result<Assignment, String> {
+    match pair(text)? {
+        (CKA_TOKEN, Value::Bool(false)) => Err("a key of a session would be gone with the command".into()),
+        assignment => Ok(assignment),
+    }
+}
+
+/// A filter as in CloudHSM's command: `attr.NAME=VALUE` or `key-reference=ID`.
+pub fn filter(text: &str) -> Result<Assignment, String> {
+    match text.strip_prefix("key-reference=") {
+        Some(id) => Ok((CKA_UNIQUE_ID, Value::Bytes(id.as_bytes().to_vec()))),
+        None => {
+            let term = text.strip_prefix("attr.").ok_or("a filter is attr.NAME=VALUE or key-reference=ID")?;
+            pair(term).or_else(|error| curve_term(term).ok_or(error))
+        }
+    }
+}
+
+/// The filter `curve=NAME` or `key-type=NAME`, for a curve as `key info` names it.
+fn curve_term(term: &str) -> Option<Assignment> {
+    let (name, value) = term.split_once('=')?;
+    let names_curve = name == "curve" || named(name).is_ok_and(|(kind, _)| kind == CKA_KEY_TYPE);
+    // CKA_EC_PARAMS may hold a curve's name as a PrintableString, so the library knows these names.
+    let curve = Curve::from_params(&der::element(PRINTABLE_STRING, &[value.as_bytes()]));
+    curve.filter(|_| names_curve).map(|curve| (CKA_EC_PARAMS, Value::Bytes(curve.oid_der().to_vec())))
+}
+
+/// The bytes that a text stands for, if it is hex without `0x` for an attribute that commands print that way.
+fn bare_hex((kind, value): &Assignment) -> Option<Vec<u8>> {
+    let text = std::str::from_utf8(value.bytes()?).ok()?;
+    let is_printed_as_hex = matches!(*kind, CKA_ID | CKA_CHECK_VALUE) && !text.is_empty();
+    hex(text).ok().filter(|_| is_printed_as_hex).map(|bytes| bytes.0)
+}
+
+/// Resolves the filter's terms that are written as commands print them: a CKA_ID or check value in hex without `0x`, and a
+/// label with escapes. A term keeps its literal meaning if an object matches that.
+pub fn resolve_printed(session: &Session, filter: &[Assignment]) -> Result<Vec<Assignment>, Failure> {
+    let mut resolved = filter.to_vec();
+    for term in &mut resolved {
+        let is_escaped = term.0 == CKA_LABEL && term.1.bytes().is_some_and(|label| label.contains(&b'\\'));
+        let bytes = bare_hex(term);
+        if (bytes.is_none() && !is_escaped) || !session.find(vec![term.clone()])?.is_empty() {
+            continue;
+        }
+        let printed = String::from_utf8_lossy(term.1.bytes().unwrap_or_default()).into_owned();
+        let stored = match bytes {
+            Some(bytes) => Some(Value::Bytes(bytes)),
+            None => names::labels_printed_as(session, &printed, Vec::new())?.pop(),
+        };
+        term.1 = stored.unwrap_or_else(|| term.1.clone());
+    }
+    Ok(resolved)
+}
+
+/// A value for people.
+pub fn shown(value: &Value) -> String {
+    match value {
+        Value::Bool(flag) => flag.to_string(),
+        Value::Ulong(number) => number.to_string(),
+        Value::Bytes(bytes) => format::hex(bytes),
+        Value::Date(Some(day)) => {
+            let day = String::from_utf8_lossy(day);
+            format!("{}-{}-{}", &day[..4], &day[4..6], &day[6..])
+        }
+        Value::Mechanisms(list) => {
+            let name =
+                |id: &u64| all().find(|row| row.id == *id).map_or(format!("{id:#x}"), |row| row.name.into());
+            list.iter().map(name).collect::<Vec<_>>().join(", ")
+        }
+        Value::Date(None) | Value::Secret(_) | Value::Template(_) => String::new(),
+    }
+}
+
+impl Run for SetAttribute {
+    fn run(&self, context: &mut Context) -> Outcome {
+        let wanted = parse(&self.name, &self.value).map_err(|text| Failure::usage(format!("{text}.")))?;
+        if !self.value.starts_with("0x") && bare_hex(&wanted).is_some() {
+            let value = &self.value;
+            notice(format!(
+                "{value} is taken as text. For the bytes that `key info` shows in hex, write 0x{value}."
+            ));
+        }
+        // Only an officer may change CKA_TRUSTED; the owner may change everything else.
+        let officers = wanted.0 == CKA_TRUSTED;
+        let LoggedIn { session, user, .. } = context.log_in(officers.then_some(Role::Officer))?;
+        if let (Role::Officer, Some(id), (CKA_TRUSTED, Value::Bool(trusted))) =
+            (user.role, Id::named(self.key.as_bytes()), &wanted)
+            && called(&session, &self.key, &[CKO_PUBLIC_KEY, CKO_SECRET_KEY])?.is_empty()
+        {
+            return self.trust_unseen(&session, id, *trusted);
+        }
+        let classes = match (self.class, user.role) {
+            (Some(class), _) => vec![class],
+            (None, Role::Officer) => vec![CKO_PUBLIC_KEY, CKO_SECRET_KEY],
+            (None, Role::User | Role::Appliance) => vec![CKO_PRIVATE_KEY, CKO_SECRET_KEY],
+        };
+        let key = find_one(&session, &self.key, &classes)?;
+        let for_all =
+            is_one(wanted.0) || matches!(wanted.0, CKA_STRONGROOM_OWNER | CKA_STRONGROOM_SHARED_WITH);
+        let meant = for_all.then(|| self.only.of(&session, key)).transpose()?;
+        session.modify(key, vec![wanted]).map_err(|error| match error {
+            Error::ActionProhibited => {
+                Failure::new(format!("{} may not be changed by {}.", self.key, user.name))
+                    .next("`strongroom key info` shows its owner, and whether it is modifiable.")
+            }
+            Error::AttributeReadOnly => {
+                Failure::new(format!("{} of {} stays as it is.", self.name, self.key))
+                    .because("it never changes, changes one way only, or is an officer's to set")
+                    .next("`strongroom key info` shows what it is; a new key may have it otherwise.")
+            }
+            other => other.into(),
+        })?;
+        let (name, value) = (&self.name, &self.value);
+        if named(name).is_ok_and(|(kind, _)| kind == CKA_LABEL) {
+            tell_namesakes(&session, value)?;
+        }
+        let answer = Answer::done(
+            format!("{name} of {} is {value} now.", self.key),
+            json!({ "key": self.key, "name": name, "value": value }),
+        );
+        Ok(match meant {
+            Some(meant) => meant.with_versions(answer),
+            None => answer,
+        })
+    }
+}
+
+impl SetAttribute {
+    /// Sets CKA_TRUSTED on a secret key that only its user sees. The officer names it by its id.
+    fn trust_unseen(&self, session: &Session, id: Id, trusted: bool) -> Outcome {
+        session.trust(id, trusted).map_err(|error| match error {
+            Error::ArgumentsBad => Failure::new(format!("There is no secret key {}.", self.key))
+                .next("its owner sees the id with `strongroom key info`."),
+            other => other.into(),
+        })?;
+        let what = match trusted {
+            true => "is trusted now, if it was made here and could never leave",
+            false => "is trusted no more",
+        };
+        Ok(Answer::done(
+            format!("{} {what}.", self.key),
+            json!({ "key": self.key, "name": self.name, "value": self.value }),
+        ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn words_are_attributes() {
+        assert_eq!(assignment("extractable=false"), Ok((CKA_EXTRACTABLE, Value::Bool(false))));
+        assert_eq!(assignment("CKA_LABEL=a=b"), Ok((CKA_LABEL, Value::Bytes(b"a=b".to_vec()))));
+        assert_eq!(assignment("id=0x0aff"), Ok((CKA_ID, Value::Bytes(vec![10, 255]))));
+        assert_eq!(assignment("end-date=2030-12-31"), Ok((CKA_END_DATE, Value::Date(Some(*b"20301231")))));
+        assert_eq!(assignment("end-date="), Ok((CKA_END_DATE, Value::Date(None))));
+        assert_eq!(filter("attr.key-type=ec"), Ok((CKA_KEY_TYPE, Value::Ulong(CKK_EC))));
+        assert_eq!(filter("attr.class=private-key"), Ok((CKA_CLASS, Value::Ulong(CKO_PRIVATE_KEY))));
+        assert!(
+            matches!(assignment("allowed-mechanisms=aes-gcm,aes-cbc"), Ok((_, Value::Mechanisms(list))) if list.len() == 2)
+        );
+        for wrong in [
+            "extractable",
+            "extractable=maybe",
+            "id=0x0",
+            "end-date=2030-02-31",
+            "end-date=x",
+            "value=k",
+            "token=false",
+            "no=1",
+        ] {
+            assert!(assignment(wrong).is_err(), "{wrong}");
+        }
+        assert!(filter("label=x").is_err());
+    }
+}

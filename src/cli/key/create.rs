@@ -1,0 +1,201 @@
+//! `key create`: makes a key from a name and a type alone.
+
+use super::algorithm::{HMAC_BYTES, slh_dsa_name};
+use super::find::{ambiguous, called};
+use super::generate::{CurveName, Halves, MlDsaSet, MlKemSet, Pair, Secret, Symmetric};
+use super::list::described;
+use super::names::argument;
+use crate::context::{Context, LoggedIn};
+use crate::output::{Answer, Failure, Outcome};
+use crate::parameters::{Bytes, hex};
+use crate::{Run, ask};
+use clap::ValueEnum;
+use cryptoki_sys::{CKO_PRIVATE_KEY, CKO_SECRET_KEY};
+use serde_json::json;
+use strongroom_base::format;
+use strongroom_crypto::slh_dsa;
+use strongroom_model::token::Role;
+
+#[derive(clap::Args)]
+pub struct Create {
+    /// What the key is called; both halves of a pair are.
+    #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    label: String,
+    /// Such as P-256, RSA-3072, Ed25519, ML-DSA-65, AES-256 or HMAC.
+    #[arg(long = "type", short, value_name = "TYPE", default_value = "P-256", value_parser = key_type)]
+    kind: KeyType,
+    /// CKA_ID in hex [default: a random one for a pair].
+    #[arg(long, value_name = "HEX", value_parser = hex)]
+    id: Option<Bytes>,
+    /// Users (CU) who may use the key.
+    #[arg(long, num_args = 1.., value_name = "NAME")]
+    share_with: Vec<String>,
+    /// Succeed without a change if you have this key already. Otherwise a script creates a second key of that label.
+    #[arg(long)]
+    skip_existing: bool,
+}
+
+#[derive(Clone, Copy)]
+enum Kind {
+    /// Bits.
+    Rsa(u64),
+    Curve(CurveName),
+    Ed25519,
+    Ed448,
+    MlDsa(MlDsaSet),
+    MlKem(MlKemSet),
+    SlhDsa(slh_dsa::Set),
+    /// Bytes.
+    Aes(u64),
+    /// Bytes.
+    GenericSecret(u64),
+}
+
+/// The value of --type.
+#[derive(Clone)]
+struct KeyType {
+    /// As [`canonical`] gives it.
+    name: String,
+    kind: Kind,
+}
+
+/// One spelling for all the ways in which people write a type: `P-256`, `p256`, `EC:secp256r1`.
+fn canonical(text: &str) -> String {
+    let word = text.to_ascii_lowercase().replace(['-', '_', ' '], "");
+    match word.strip_prefix("ec:").unwrap_or(&word).replace(':', "").as_str() {
+        "rsa" => "rsa3072",
+        "ec" | "ecdsa" | "prime256v1" | "secp256r1" => "p256",
+        "secp384r1" => "p384",
+        "secp521r1" => "p521",
+        "eddsa" => "ed25519",
+        "mldsa" => "mldsa65",
+        "mlkem" => "mlkem768",
+        "slhdsa" => "slhdsasha2128s",
+        "aes" => "aes256",
+        "genericsecret" | "genericsecret256" => "hmac",
+        other => other,
+    }
+    .to_owned()
+}
+
+fn kind(name: &str) -> Option<Kind> {
+    let bits = |prefix| name.strip_prefix(prefix)?.parse::<u64>().ok();
+    if let Some(bits) = bits("rsa") {
+        return (2048..=8192).contains(&bits).then_some(Kind::Rsa(bits));
+    }
+    if let Some(bits) = bits("genericsecret") {
+        return bits.is_multiple_of(8).then_some(Kind::GenericSecret(bits / 8));
+    }
+    if let Some(wanted) = name.strip_prefix("slhdsa") {
+        return slh_dsa::Set::ALL
+            .into_iter()
+            .find(|set| canonical(slh_dsa_name(*set)) == wanted)
+            .map(Kind::SlhDsa);
+    }
+    Some(match name {
+        "ed25519" => Kind::Ed25519,
+        "ed448" => Kind::Ed448,
+        "mldsa44" => Kind::MlDsa(MlDsaSet::MlDsa44),
+        "mldsa65" => Kind::MlDsa(MlDsaSet::MlDsa65),
+        "mldsa87" => Kind::MlDsa(MlDsaSet::MlDsa87),
+        "mlkem512" => Kind::MlKem(MlKemSet::MlKem512),
+        "mlkem768" => Kind::MlKem(MlKemSet::MlKem768),
+        "mlkem1024" => Kind::MlKem(MlKemSet::MlKem1024),
+        "aes256" => Kind::Aes(32),
+        "aes192" => Kind::Aes(24),
+        "aes128" => Kind::Aes(16),
+        "hmac" => Kind::GenericSecret(HMAC_BYTES),
+        _ => {
+            let is_named = |curve: &&CurveName| {
+                let value = curve.to_possible_value();
+                value.is_some_and(|value| value.get_name_and_aliases().any(|alias| canonical(alias) == name))
+            };
+            Kind::Curve(*CurveName::value_variants().iter().find(is_named)?)
+        }
+    })
+}
+
+fn key_type(text: &str) -> Result<KeyType, &'static str> {
+    let name = canonical(text);
+    let kind = kind(&name).ok_or(
+        "such as P-256, P-384, RSA-3072, Ed25519, ML-DSA-65, AES-256 or HMAC; `key generate-asymmetric-pair` has more",
+    )?;
+    Ok(KeyType { name, kind })
+}
+
+impl Create {
+    /// For --skip-existing: the answer if the key exists. A key of another type, or somebody else's, is not the one that
+    /// was asked for.
+    fn existing(&self, context: &mut Context) -> Result<Option<Answer>, Failure> {
+        let (LoggedIn { session, user, .. }, label) = (context.log_in(Some(Role::User))?, &self.label);
+        let key = match called(&session, label, &[CKO_PRIVATE_KEY, CKO_SECRET_KEY])?[..] {
+            [] => return Ok(None),
+            [key] => described(&session, key)?,
+            ref keys => return Err(ambiguous(&session, "keys", label, keys)),
+        };
+        let other_id = self.id.as_ref().is_some_and(|Bytes(id)| key.key_id != Some(format::hex(id)));
+        let difference = if key.owner != user.name {
+            format!("it belongs to {}", key.owner)
+        } else if canonical(&key.algorithm) != self.kind.name {
+            format!("its type is {}", key.algorithm)
+        } else if other_id {
+            "it has another CKA_ID".to_owned()
+        } else if let Some(name) =
+            self.share_with.iter().find(|name| **name != key.owner && !key.shared_with.contains(name))
+        {
+            format!("it is not shared with {name}")
+        } else {
+            let data = json!({ "label": label, "id": key.id, "skipped": true });
+            return Ok(Some(Answer::done(format!("{label} exists already; no key was created."), data)));
+        };
+        Err(Failure::new(format!("There is a key {label} already, but {difference}; no key was created."))
+            .next("choose another label, or give the options that describe that key."))
+    }
+
+    /// A second key of this name is seldom meant: from then on the name alone means neither. Scripts are told so afterwards.
+    fn ask_about_namesakes(&self, context: &mut Context) -> Result<(), Failure> {
+        if !ask::is_somebody_there() {
+            return Ok(());
+        }
+        let (session, label) = (context.user_session()?, &self.label);
+        if called(&session, label, &[CKO_PRIVATE_KEY, CKO_SECRET_KEY])?.is_empty() {
+            return Ok(());
+        }
+        let question = format!(
+            "There is a key {label} already; `strongroom key rotate {}` makes its next version.\n\
+             Make another key of the same name? [yes/no] ",
+            argument(label)
+        );
+        match ask::agrees(question) {
+            true => Ok(()),
+            false => Err(Failure::new("No key was made.")),
+        }
+    }
+}
+
+impl Run for Create {
+    fn run(&self, context: &mut Context) -> Outcome {
+        if !self.skip_existing {
+            self.ask_about_namesakes(context)?;
+        } else if let Some(answer) = self.existing(context)? {
+            return Ok(answer);
+        }
+        let halves = || Halves::called(&self.label, self.id.clone(), &self.share_with);
+        let secret = || Secret::called(&self.label, self.id.clone(), &self.share_with);
+        match self.kind.kind {
+            Kind::Rsa(modulus_size_bits) => {
+                Pair::Rsa { modulus_size_bits, public_exponent: 65537, halves: halves() }.run(context)
+            }
+            Kind::Curve(curve) => Pair::Ec { curve, halves: halves() }.run(context),
+            Kind::Ed25519 => Pair::Ed25519 { halves: halves() }.run(context),
+            Kind::Ed448 => Pair::Ed448 { halves: halves() }.run(context),
+            Kind::MlDsa(parameter_set) => Pair::MlDsa { parameter_set, halves: halves() }.run(context),
+            Kind::MlKem(parameter_set) => Pair::MlKem { parameter_set, halves: halves() }.run(context),
+            Kind::Aes(key_length_bytes) => Symmetric::Aes { key_length_bytes, secret: secret() }.run(context),
+            Kind::SlhDsa(parameter_set) => Pair::SlhDsa { parameter_set, halves: halves() }.run(context),
+            Kind::GenericSecret(key_length_bytes) => {
+                Symmetric::GenericSecret { key_length_bytes, secret: secret() }.run(context)
+            }
+        }
+    }
+}

@@ -1,0 +1,213 @@
+//! `key info` and `key generate-file`: describe a key, and export its public half.
+
+pub use super::algorithm::{curve_name, ml_dsa_name, ml_kem_name, slh_dsa_name};
+
+use super::attributes;
+use super::find::{ambiguous, called};
+use super::list::{Row, described};
+use super::result::written;
+use crate::context::Context;
+use crate::mechanism::key_types;
+use crate::output::{Answer, Failure, Outcome};
+use crate::pem;
+use cryptoki_sys::*;
+use serde::Serialize;
+use serde_json::json;
+use std::path::Path;
+use strongroom_client::admin::Session;
+use strongroom_crypto::{Curve, Edwards, Montgomery};
+use strongroom_model::object::Value;
+use strongroom_model::object::attribute::AttributeType;
+use strongroom_model::token::Handle;
+
+/// The uses of a key, and the attribute that allows each.
+const USES: [(&str, AttributeType); 9] = [
+    ("sign", CKA_SIGN),
+    ("verify", CKA_VERIFY),
+    ("encrypt", CKA_ENCRYPT),
+    ("decrypt", CKA_DECRYPT),
+    ("wrap", CKA_WRAP),
+    ("unwrap", CKA_UNWRAP),
+    ("derive", CKA_DERIVE),
+    ("sign-recover", CKA_SIGN_RECOVER),
+    ("verify-recover", CKA_VERIFY_RECOVER),
+];
+
+#[derive(Serialize)]
+pub struct Info {
+    #[serde(flatten)]
+    row: Row,
+    key_type: String,
+    /// Bits; for an EC key, those of the field.
+    size: Option<u64>,
+    curve: Option<&'static str>,
+    /// CKA_ID.
+    key_id: String,
+    uses: Vec<&'static str>,
+    private: Option<bool>,
+    sensitive: Option<bool>,
+    always_sensitive: Option<bool>,
+    extractable: Option<bool>,
+    never_extractable: Option<bool>,
+    wrap_with_trusted: Option<bool>,
+    trusted: Option<bool>,
+    local: Option<bool>,
+    modifiable: Option<bool>,
+    destroyable: Option<bool>,
+    start_date: String,
+    end_date: String,
+    allowed_mechanisms: String,
+    check_value: String,
+    /// The URI by which programs name the key (RFC 7512).
+    uri: String,
+}
+
+/// A `pkcs11:` URI that finds one key by token, label, id and class.
+fn uri(seen: &Seen<'_>) -> Result<String, Failure> {
+    let escaped = |bytes: &[u8]| {
+        bytes.iter().fold(String::new(), |text, byte| match byte {
+            b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'.' | b'_' | b'~' => {
+                text + &char::from(*byte).to_string()
+            }
+            _ => text + &format!("%{byte:02X}"),
+        })
+    };
+    // Every byte of the id is escaped, as the RFC advises.
+    let id: String = seen.bytes(CKA_ID).iter().map(|byte| format!("%{byte:02X}")).collect();
+    let kind = match seen.number(CKA_CLASS) {
+        Some(CKO_PRIVATE_KEY) => "private",
+        Some(CKO_PUBLIC_KEY) => "public",
+        _ => "secret-key",
+    };
+    let parts = [
+        ("token", escaped(seen.session.info()?.label.as_bytes())),
+        ("id", id),
+        ("object", escaped(&seen.bytes(CKA_LABEL))),
+        ("type", kind.to_owned()),
+    ];
+    let parts = parts.iter().filter(|(_, value)| !value.is_empty());
+    Ok(format!(
+        "pkcs11:{}",
+        parts.map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(";")
+    ))
+}
+
+/// Reads the attributes of one key.
+pub struct Seen<'a> {
+    pub session: &'a Session,
+    pub key: Handle,
+}
+
+impl Seen<'_> {
+    fn value(&self, kind: AttributeType) -> Option<Value> {
+        self.session.attributes(self.key, [kind]).ok()?.into_iter().next()?.ok()
+    }
+
+    fn flag(&self, kind: AttributeType) -> Option<bool> {
+        match self.value(kind) {
+            Some(Value::Bool(flag)) => Some(flag),
+            _ => None,
+        }
+    }
+
+    fn number(&self, kind: AttributeType) -> Option<u64> {
+        match self.value(kind) {
+            Some(Value::Ulong(number)) => Some(number),
+            _ => None,
+        }
+    }
+
+    pub fn bytes(&self, kind: AttributeType) -> Vec<u8> {
+        self.value(kind).and_then(|value| Some(value.bytes()?.to_vec())).unwrap_or_default()
+    }
+
+    fn shown(&self, kind: AttributeType) -> String {
+        self.value(kind).map_or_else(String::new, |value| attributes::shown(&value))
+    }
+
+    fn curve(&self) -> Option<Curve> {
+        Curve::from_params(&self.bytes(CKA_EC_PARAMS))
+    }
+
+    fn key_type(&self) -> String {
+        let Some(number) = self.number(CKA_KEY_TYPE) else { return String::new() };
+        let params = self.bytes(CKA_EC_PARAMS);
+        let is_larger = Edwards::from_params(&params) == Some(Edwards::Ed448)
+            || Montgomery::from_params(&params) == Some(Montgomery::X448);
+        let mut words = key_types(number);
+        let word = if is_larger { words.next_back() } else { words.next() };
+        word.map_or_else(|| format!("{number:#x}"), str::to_owned)
+    }
+
+    fn size(&self) -> Option<u64> {
+        let modulus = self.bytes(CKA_MODULUS);
+        match modulus.first() {
+            Some(first) => Some(modulus.len() as u64 * 8 - u64::from(first.leading_zeros())),
+            None => match self.number(CKA_VALUE_LEN) {
+                Some(length) => Some(length * 8),
+                None => self.curve().map(|curve| u64::from(curve.bits())),
+            },
+        }
+    }
+}
+
+pub fn info(session: &Session, key: Handle) -> Outcome {
+    let seen = Seen { session, key };
+    Ok(Answer::record(Info {
+        row: Row { kind: "", key_id: None, ..described(session, key)? },
+        key_type: seen.key_type(),
+        size: seen.size(),
+        curve: seen.curve().map(curve_name),
+        key_id: seen.shown(CKA_ID),
+        uses: USES
+            .into_iter()
+            .filter(|(_, kind)| seen.flag(*kind) == Some(true))
+            .map(|(word, _)| word)
+            .collect(),
+        private: seen.flag(CKA_PRIVATE),
+        sensitive: seen.flag(CKA_SENSITIVE),
+        always_sensitive: seen.flag(CKA_ALWAYS_SENSITIVE),
+        extractable: seen.flag(CKA_EXTRACTABLE),
+        never_extractable: seen.flag(CKA_NEVER_EXTRACTABLE),
+        wrap_with_trusted: seen.flag(CKA_WRAP_WITH_TRUSTED),
+        trusted: seen.flag(CKA_TRUSTED),
+        local: seen.flag(CKA_LOCAL),
+        modifiable: seen.flag(CKA_MODIFIABLE),
+        destroyable: seen.flag(CKA_DESTROYABLE),
+        start_date: seen.shown(CKA_START_DATE),
+        end_date: seen.shown(CKA_END_DATE),
+        allowed_mechanisms: seen.shown(CKA_ALLOWED_MECHANISMS),
+        check_value: seen.shown(CKA_CHECK_VALUE),
+        uri: uri(&seen)?,
+    }))
+}
+
+/// SubjectPublicKeyInfo of the one key pair with this name; either half is enough.
+pub fn public_info(session: &Session, name: &str) -> Result<Vec<u8>, Failure> {
+    let (mut found, mut keys): (Vec<Vec<u8>>, _) = (Vec::new(), Vec::new());
+    for key in called(session, name, &[CKO_PRIVATE_KEY, CKO_PUBLIC_KEY])? {
+        let info = Seen { session, key }.bytes(CKA_PUBLIC_KEY_INFO);
+        if !info.is_empty() && !found.contains(&info) {
+            found.push(info);
+            keys.push(key);
+        }
+    }
+    match &mut found[..] {
+        [one] => Ok(std::mem::take(one)),
+        [] => Err(Failure::new(format!("There is no key pair {name} that you can see."))
+            .next("`strongroom key list` shows what there is.")),
+        _ => Err(ambiguous(session, "key pairs", name, &keys)),
+    }
+}
+
+/// Writes the public half as PEM to a file or to standard output.
+pub fn export(context: &mut Context, name: &str, path: Option<&Path>) -> Outcome {
+    let (_, info) = context.find(|session| public_info(session, name))?;
+    let text = pem::encode("PUBLIC KEY", info);
+    written(
+        "public key",
+        path,
+        text.into_bytes(),
+        |text| json!({ "key": name, "pem": String::from_utf8_lossy(text) }),
+    )
+}

@@ -1,0 +1,136 @@
+//! Finds keys by their label or id, for all commands that name one.
+
+use super::names;
+use crate::output::{Failure, notice};
+use crate::parameters::{Bytes, hex};
+use cryptoki_sys::*;
+use strongroom_base::format;
+use strongroom_client::admin::Session;
+use strongroom_model::object::Value;
+use strongroom_model::object::attribute::AttributeType;
+use strongroom_model::token::Handle;
+
+pub const CLASSES: [(&str, u64); 3] =
+    [("private", CKO_PRIVATE_KEY), ("secret", CKO_SECRET_KEY), ("public", CKO_PUBLIC_KEY)];
+
+/// A shorter CKA_ID names a key only with `0x` before it. Labels such as `01` are as common as such ids, and a script that
+/// deletes the label must not hit another key.
+const MIN_BARE_ID_BYTES: usize = 8;
+
+/// How many ids a message lists.
+const MAX_LISTED_IDS: usize = 5;
+
+/// A CKA_ID in the form that names its key.
+pub fn id_as_name(id: &[u8]) -> String {
+    let prefix = if (1..MIN_BARE_ID_BYTES).contains(&id.len()) { "0x" } else { "" };
+    format!("{prefix}{}", format::hex(id))
+}
+
+/// The reverse of [`id_as_name`].
+fn name_as_id(name: &str) -> Option<Vec<u8>> {
+    let (digits, min_bytes) = name.strip_prefix("0x").map_or((name, MIN_BARE_ID_BYTES), |digits| (digits, 1));
+    hex(digits).ok().map(|Bytes(id)| id).filter(|id| id.len() >= min_bytes)
+}
+
+/// The one private or secret key with this label or id.
+pub fn the_one(session: &Session, key: &str) -> Result<Handle, Failure> {
+    find_one(session, key, &[CKO_PRIVATE_KEY, CKO_SECRET_KEY])
+}
+
+/// The keys of these classes with this label or id. If there are none: those that go by this name (`key/names.rs`),
+/// else those with this CKA_ID.
+pub fn called(session: &Session, name: &str, classes: &[u64]) -> Result<Vec<Handle>, Failure> {
+    let mut found = Vec::new();
+    for kind in [CKA_UNIQUE_ID, CKA_LABEL] {
+        for class in classes {
+            let terms = vec![text(kind, name), (CKA_CLASS, Value::Ulong(*class))];
+            found.extend(session.find(terms)?);
+        }
+    }
+    if found.is_empty() {
+        found = names::unlabelled(session, name, classes)?;
+    }
+    if found.is_empty() {
+        found = names::padded(session, name, classes)?;
+    }
+    if let Some(id) = name_as_id(name).filter(|_| found.is_empty()) {
+        for class in classes {
+            found.extend(
+                session.find(vec![(CKA_ID, Value::Bytes(id.clone())), (CKA_CLASS, Value::Ulong(*class))])?,
+            );
+        }
+    }
+    Ok(found)
+}
+
+/// The failure for a name that several keys have, with the ways out. `what` they are: "keys" or "key pairs".
+pub fn ambiguous(session: &Session, what: &str, name: &str, keys: &[Handle]) -> Failure {
+    let mut failure = Failure::new(format!("{} {what} are called {name}.", keys.len()));
+    let mut class = CKO_SECRET_KEY;
+    for key in keys.iter().take(MAX_LISTED_IDS) {
+        let values = session.attributes(*key, [CKA_UNIQUE_ID, CKA_CLASS]);
+        if let Ok([Ok(Value::Bytes(id)), Ok(Value::Ulong(of_key))]) = values.as_deref() {
+            failure = failure.because(format!("id {}", String::from_utf8_lossy(id)));
+            // Private keys come before their public halves, and decide the advice.
+            class = if class == CKO_PRIVATE_KEY { class } else { *of_key };
+        }
+    }
+    let (delete, rename, public_half) = match class {
+        CKO_PRIVATE_KEY => (" --with-public", "", ", and its public key likewise with --class public"),
+        CKO_PUBLIC_KEY => (" --class public", " --class public", ""),
+        _ => ("", "", ""),
+    };
+    failure.next(format!(
+        "name one by its id; `strongroom key list` shows all. To free the name, delete one with `strongroom key delete \
+         ID{delete}`, or rename it with `strongroom key set-attribute ID{rename} --name label --value NEW`{public_half}."
+    ))
+}
+
+/// The one key of these classes with this label or id.
+pub fn find_one(session: &Session, key: &str, classes: &[u64]) -> Result<Handle, Failure> {
+    let found = called(session, key, classes)?;
+    let words: Vec<_> =
+        CLASSES.iter().filter(|(_, class)| classes.contains(class)).map(|(word, _)| *word).collect();
+    match found[..] {
+        [one] => Ok(one),
+        [] => {
+            let half =
+                !classes.contains(&CKO_PUBLIC_KEY) && !called(session, key, &[CKO_PUBLIC_KEY])?.is_empty();
+            let next = match half {
+                true => {
+                    "the public key of this name is another object: `key info` and `key delete` take --class public."
+                }
+                false => "`strongroom key list` shows what is yours and what is shared with you.",
+            };
+            Err(Failure::new(format!("There is no {} key {key} that you can see.", words.join(" or ")))
+                .next(next))
+        }
+        _ => Err(ambiguous(session, "keys", key, &found)),
+    }
+}
+
+/// Warns when several keys have this label. PKCS#11 allows that, so nothing is refused; but a program that searches
+/// by label may take any of them.
+pub fn tell_namesakes(session: &Session, label: &str) -> Result<(), Failure> {
+    for (classes, word) in [(&[CKO_PRIVATE_KEY, CKO_SECRET_KEY][..], ""), (&[CKO_PUBLIC_KEY], "public ")] {
+        let mut many = 0;
+        for class in classes {
+            let terms = vec![text(CKA_LABEL, label), (CKA_CLASS, Value::Ulong(*class))];
+            many += session.find(terms)?.len();
+        }
+        if many > 1 {
+            // Java shows no public keys.
+            let java = if word.is_empty() { ", and Java loses the alias" } else { "" };
+            notice(format!(
+                "{many} {word}keys are called {label} now; programs that search by label take any of them{java}. \
+                 `strongroom key list` shows their ids."
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// An attribute whose value is a text.
+pub fn text(kind: AttributeType, text: &str) -> (AttributeType, Value) {
+    (kind, Value::Bytes(text.as_bytes().to_vec()))
+}

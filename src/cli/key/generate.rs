@@ -1,0 +1,394 @@
+//! `key generate-symmetric` and `key generate-asymmetric-pair`, with the names and options of CloudHSM's command.
+//! The keys are stored in the token's file. The token's rules decide every attribute that the user does not give.
+
+use super::attributes::{Assignment, assignment};
+use super::find::{tell_namesakes, text};
+use crate::Run;
+use crate::context::Context;
+use crate::key::describe::slh_dsa_name;
+use crate::mechanism::named;
+use crate::output::{Answer, Failure, Outcome};
+use crate::parameters::{Bytes, hex};
+use clap::builder::{PossibleValuesParser, TypedValueParser};
+use cryptoki_sys::*;
+use serde_json::json;
+use std::collections::BTreeSet;
+use strongroom_base::error::Error;
+use strongroom_client::admin::Session;
+use strongroom_crypto::{Curve, Edwards, Montgomery, random, slh_dsa};
+use strongroom_model::mechanism;
+use strongroom_model::object::attribute::CKA_STRONGROOM_SHARED_WITH;
+use strongroom_model::object::{Template, Value};
+use strongroom_model::token::Handle;
+
+#[derive(clap::Subcommand)]
+pub enum Symmetric {
+    /// An AES key.
+    Aes {
+        /// The key's length: 16, 24 or 32 bytes.
+        #[arg(long, value_name = "BYTES")]
+        key_length_bytes: u64,
+        #[command(flatten)]
+        secret: Secret,
+    },
+    /// A secret for MACs and derivation.
+    GenericSecret {
+        /// The secret's length in bytes.
+        #[arg(long, value_name = "BYTES")]
+        key_length_bytes: u64,
+        #[command(flatten)]
+        secret: Secret,
+    },
+}
+
+#[derive(clap::Args)]
+pub struct Secret {
+    /// The key's label.
+    #[arg(long)]
+    label: String,
+    /// CKA_ID in hex.
+    #[arg(long, value_name = "HEX", value_parser = hex)]
+    id: Option<Bytes>,
+    /// Such as extractable=true or sign=false.
+    #[arg(long, num_args = 1.., value_name = "NAME=VALUE", value_parser = assignment)]
+    attributes: Vec<Assignment>,
+    /// Users (CU) who may use the key.
+    #[arg(long, num_args = 1.., value_name = "NAME", alias = "share-crypto-users")]
+    share_with: Vec<String>,
+}
+
+impl Secret {
+    /// A key with this label; all else follows the token's rules.
+    pub fn called(label: &str, id: Option<Bytes>, share_with: &[String]) -> Secret {
+        Secret { label: label.into(), id, attributes: Vec::new(), share_with: share_with.into() }
+    }
+}
+
+#[derive(clap::Subcommand)]
+pub enum Pair {
+    /// An RSA key pair.
+    Rsa {
+        /// The length of the modulus: 2048 to 8192 bits.
+        #[arg(long, value_name = "BITS")]
+        modulus_size_bits: u64,
+        /// The public exponent; programs expect the default.
+        #[arg(long, value_name = "NUMBER", default_value_t = 65537)]
+        public_exponent: u32,
+        #[command(flatten)]
+        halves: Halves,
+    },
+    /// A key pair on a curve, for ECDSA and ECDH; on x25519 and x448 for ECDH alone.
+    Ec {
+        /// The curve.
+        #[arg(long, value_enum, ignore_case = true)]
+        curve: CurveName,
+        #[command(flatten)]
+        halves: Halves,
+    },
+    /// An Ed25519 key pair.
+    Ed25519 {
+        #[command(flatten)]
+        halves: Halves,
+    },
+    /// An Ed448 key pair.
+    Ed448 {
+        #[command(flatten)]
+        halves: Halves,
+    },
+    /// An ML-DSA key pair.
+    MlDsa {
+        /// The parameter set, as in ML-DSA-65: larger ones are stronger and slower.
+        #[arg(long, value_enum, ignore_case = true)]
+        parameter_set: MlDsaSet,
+        #[command(flatten)]
+        halves: Halves,
+    },
+    /// An SLH-DSA key pair: hash-based; s sets sign small and slowly, f sets fast and large.
+    SlhDsa {
+        /// The parameter set, as in SLH-DSA-SHA2-128s.
+        #[arg(long, value_parser = slh_dsa_sets(), ignore_case = true)]
+        parameter_set: slh_dsa::Set,
+        #[command(flatten)]
+        halves: Halves,
+    },
+    /// An ML-KEM key pair.
+    MlKem {
+        /// The parameter set, as in ML-KEM-768: larger ones are stronger and slower.
+        #[arg(long, value_enum, ignore_case = true)]
+        parameter_set: MlKemSet,
+        #[command(flatten)]
+        halves: Halves,
+    },
+}
+
+#[derive(Clone, Copy, clap::ValueEnum)]
+pub enum CurveName {
+    // Too weak to recommend, but `key info` names it for imported keys.
+    #[value(name = "p224", aliases = ["p-224", "secp224r1"], hide = true)]
+    P224,
+    #[value(name = "p256", aliases = ["p-256", "prime256v1", "secp256r1"])]
+    P256,
+    #[value(name = "p384", aliases = ["p-384", "secp384r1"])]
+    P384,
+    #[value(name = "p521", aliases = ["p-521", "secp521r1"])]
+    P521,
+    #[value(name = "secp256k1")]
+    Secp256k1,
+    #[value(name = "brainpool-p256r1", alias = "brainpoolP256r1")]
+    BrainpoolP256,
+    #[value(name = "brainpool-p320r1", alias = "brainpoolP320r1")]
+    BrainpoolP320,
+    #[value(name = "brainpool-p384r1", alias = "brainpoolP384r1")]
+    BrainpoolP384,
+    #[value(name = "brainpool-p512r1", alias = "brainpoolP512r1")]
+    BrainpoolP512,
+    #[value(name = "x25519", alias = "curve25519")]
+    X25519,
+    #[value(name = "x448", alias = "curve448")]
+    X448,
+}
+
+impl CurveName {
+    /// The mechanism that makes a pair on this curve, and its CKA_EC_PARAMS.
+    fn generator(self) -> (&'static str, &'static [u8]) {
+        let montgomery = |curve: Montgomery| ("ec-montgomery-key-pair-gen", curve.oid_der());
+        let curve = match self {
+            CurveName::P224 => Curve::P224,
+            CurveName::P256 => Curve::P256,
+            CurveName::P384 => Curve::P384,
+            CurveName::P521 => Curve::P521,
+            CurveName::Secp256k1 => Curve::Secp256k1,
+            CurveName::BrainpoolP256 => Curve::BrainpoolP256,
+            CurveName::BrainpoolP320 => Curve::BrainpoolP320,
+            CurveName::BrainpoolP384 => Curve::BrainpoolP384,
+            CurveName::BrainpoolP512 => Curve::BrainpoolP512,
+            CurveName::X25519 => return montgomery(Montgomery::X25519),
+            CurveName::X448 => return montgomery(Montgomery::X448),
+        };
+        ("ec-key-pair-gen", curve.oid_der())
+    }
+}
+
+#[derive(Clone, Copy, clap::ValueEnum)]
+pub enum MlDsaSet {
+    #[value(name = "44", alias = "ML-DSA-44")]
+    MlDsa44,
+    #[value(name = "65", alias = "ML-DSA-65")]
+    MlDsa65,
+    #[value(name = "87", alias = "ML-DSA-87")]
+    MlDsa87,
+}
+
+fn slh_dsa_sets() -> impl TypedValueParser<Value = slh_dsa::Set> {
+    let named = |name: String| {
+        slh_dsa::Set::ALL.into_iter().find(|set| slh_dsa_name(*set).eq_ignore_ascii_case(&name))
+    };
+    PossibleValuesParser::new(slh_dsa::Set::ALL.map(slh_dsa_name))
+        .try_map(move |name| named(name).ok_or("no such parameter set"))
+}
+
+#[derive(Clone, Copy, clap::ValueEnum)]
+pub enum MlKemSet {
+    #[value(name = "512", alias = "ML-KEM-512")]
+    MlKem512,
+    #[value(name = "768", alias = "ML-KEM-768")]
+    MlKem768,
+    #[value(name = "1024", alias = "ML-KEM-1024")]
+    MlKem1024,
+}
+
+#[derive(clap::Args)]
+pub struct Halves {
+    /// The public key's label.
+    #[arg(long)]
+    public_label: String,
+    /// The private key's label.
+    #[arg(long)]
+    private_label: String,
+    /// CKA_ID of both halves in hex [default: a random one].
+    #[arg(long, value_name = "HEX", value_parser = hex)]
+    id: Option<Bytes>,
+    /// Such as wrap=true.
+    #[arg(long, num_args = 1.., value_name = "NAME=VALUE", value_parser = assignment)]
+    public_attributes: Vec<Assignment>,
+    /// Such as extractable=true or sign=false.
+    #[arg(long, num_args = 1.., value_name = "NAME=VALUE", value_parser = assignment)]
+    private_attributes: Vec<Assignment>,
+    /// Users (CU) who may use the private key.
+    #[arg(long, num_args = 1.., value_name = "NAME", alias = "share-crypto-users")]
+    share_with: Vec<String>,
+}
+
+impl Halves {
+    /// A pair with this label on both halves; all else follows the token's rules.
+    pub fn called(label: &str, id: Option<Bytes>, share_with: &[String]) -> Halves {
+        Halves {
+            public_label: label.into(),
+            private_label: label.into(),
+            id,
+            public_attributes: Vec::new(),
+            private_attributes: Vec::new(),
+            share_with: share_with.into(),
+        }
+    }
+}
+
+/// The template for a key in the token's file. Attributes that the user gives replace those of `base`.
+pub fn template(base: Vec<Assignment>, said: &[Assignment], share_with: &[String]) -> Template {
+    let mut template = base;
+    template.push((CKA_TOKEN, Value::Bool(true)));
+    if !share_with.is_empty() {
+        template.push(text(CKA_STRONGROOM_SHARED_WITH, &share_with.join("\n")));
+    }
+    template.retain(|(kind, _)| said.iter().all(|(other, _)| other != kind));
+    template.extend(said.iter().cloned());
+    template
+}
+
+/// Explains the errors that the user can do something about.
+fn refused(error: Error) -> Failure {
+    match error {
+        Error::KeySizeRange => Failure::new("No key has that length; none was made.")
+            .next("AES: 16, 24 or 32 bytes; RSA: 2048 to 8192 bits in steps of 128; a secret: up to 64 KiB."),
+        Error::ArgumentsBad => Failure::new("No key was made.")
+            .next("`strongroom user list` shows whom a key can be shared with: crypto users (CU)."),
+        Error::AttributeValueInvalid => Failure::from(error)
+            .next("correct what is named above; `strongroom user list` shows whom a key can be shared with."),
+        Error::AttributeTypeInvalid | Error::AttributeReadOnly | Error::TemplateInconsistent => {
+            Failure::from(error)
+                .next("leave out the attribute that such a key does not have or cannot be given.")
+        }
+        other => other.into(),
+    }
+}
+
+/// CKA_UNIQUE_ID of a new object.
+fn unique_id(session: &Session, key: Handle) -> Result<String, Failure> {
+    let values = session.attributes(key, [CKA_UNIQUE_ID])?;
+    match values.into_iter().next() {
+        Some(Ok(Value::Bytes(id))) => Ok(String::from_utf8_lossy(&id).into_owned()),
+        _ => Err(Error::GeneralError.into()),
+    }
+}
+
+fn symmetric(context: &mut Context, mechanism: &str, length: u64, secret: &Secret) -> Outcome {
+    let session = context.user_session()?;
+    let mut base = vec![text(CKA_LABEL, &secret.label), (CKA_VALUE_LEN, Value::Ulong(length))];
+    base.extend(secret.id.clone().map(|Bytes(id)| (CKA_ID, Value::Bytes(id))));
+    let template = template(base, &secret.attributes, &secret.share_with);
+    let made = session.generate_key(named(mechanism)?, template);
+    let id = unique_id(&session, made.map_err(refused)?)?;
+    let label = &secret.label;
+    tell_namesakes(&session, label)?;
+    Ok(Answer::done(format!("{label} is made ({} bits).", length * 8), json!({ "label": label, "id": id })))
+}
+
+/// Makes a key pair, and returns the CKA_UNIQUE_ID of the public and the private half.
+pub fn pair(
+    context: &mut Context,
+    mechanism: &str,
+    public: Template,
+    private: Template,
+) -> Result<(String, String), Failure> {
+    let label = |template: &Template| match template.iter().find(|(kind, _)| *kind == CKA_LABEL) {
+        Some((_, label)) => String::from_utf8_lossy(label.bytes().unwrap_or_default()).into_owned(),
+        None => String::new(),
+    };
+    let labels = BTreeSet::from([label(&public), label(&private)]);
+    let session = context.user_session()?;
+    let made = session.generate_key_pair(named(mechanism)?, public, private);
+    let (public, private) = made.map_err(refused)?;
+    labels.iter().try_for_each(|label| tell_namesakes(&session, label))?;
+    Ok((unique_id(&session, public)?, unique_id(&session, private)?))
+}
+
+/// A random CKA_ID, which both halves of a pair have in common.
+pub fn fresh_id() -> Result<Value, Failure> {
+    let mut id = vec![0; 20];
+    random::fill(&mut id)?;
+    Ok(Value::Bytes(id))
+}
+
+fn asymmetric(context: &mut Context, mechanism: &str, kind: Vec<Assignment>, halves: &Halves) -> Outcome {
+    let id = match &halves.id {
+        Some(Bytes(id)) => Value::Bytes(id.clone()),
+        None => fresh_id()?,
+    };
+    let mut public = vec![text(CKA_LABEL, &halves.public_label), (CKA_ID, id.clone())];
+    public.extend(kind);
+    let private = vec![text(CKA_LABEL, &halves.private_label), (CKA_ID, id)];
+    let public = template(public, &halves.public_attributes, &[]);
+    let private = template(private, &halves.private_attributes, &halves.share_with);
+    let (public, private) = pair(context, mechanism, public, private)?;
+    let (public_label, private_label) = (&halves.public_label, &halves.private_label);
+    Ok(Answer::done(
+        format!("{private_label} (private) and {public_label} (public) are made."),
+        json!({
+            "public": { "label": public_label, "id": public },
+            "private": { "label": private_label, "id": private },
+        }),
+    ))
+}
+
+fn edwards(context: &mut Context, curve: Edwards, halves: &Halves) -> Outcome {
+    let kind = vec![(CKA_EC_PARAMS, Value::Bytes(curve.oid_der().to_vec()))];
+    asymmetric(context, "ec-edwards-key-pair-gen", kind, halves)
+}
+
+impl Run for Symmetric {
+    fn run(&self, context: &mut Context) -> Outcome {
+        match self {
+            Symmetric::Aes { key_length_bytes, secret } => {
+                symmetric(context, "aes-key-gen", *key_length_bytes, secret)
+            }
+            Symmetric::GenericSecret { key_length_bytes, secret } => {
+                symmetric(context, "generic-secret-key-gen", *key_length_bytes, secret)
+            }
+        }
+    }
+}
+
+impl Run for Pair {
+    fn run(&self, context: &mut Context) -> Outcome {
+        match self {
+            Pair::Rsa { modulus_size_bits, public_exponent, halves } => {
+                let exponent = public_exponent.to_be_bytes();
+                let zeros = exponent.iter().take_while(|byte| **byte == 0).count();
+                let kind = vec![
+                    (CKA_MODULUS_BITS, Value::Ulong(*modulus_size_bits)),
+                    (CKA_PUBLIC_EXPONENT, Value::Bytes(exponent[zeros..].to_vec())),
+                ];
+                asymmetric(context, "rsa-pkcs-key-pair-gen", kind, halves)
+            }
+            Pair::Ec { curve, halves } => {
+                let (mechanism, params) = curve.generator();
+                let kind = vec![(CKA_EC_PARAMS, Value::Bytes(params.to_vec()))];
+                asymmetric(context, mechanism, kind, halves)
+            }
+            Pair::Ed25519 { halves } => edwards(context, Edwards::Ed25519, halves),
+            Pair::Ed448 { halves } => edwards(context, Edwards::Ed448, halves),
+            Pair::MlDsa { parameter_set, halves } => {
+                let set = match parameter_set {
+                    MlDsaSet::MlDsa44 => CKP_ML_DSA_44,
+                    MlDsaSet::MlDsa65 => CKP_ML_DSA_65,
+                    MlDsaSet::MlDsa87 => CKP_ML_DSA_87,
+                };
+                let kind = vec![(CKA_PARAMETER_SET, Value::Ulong(set))];
+                asymmetric(context, "ml-dsa-key-pair-gen", kind, halves)
+            }
+            Pair::SlhDsa { parameter_set, halves } => {
+                let set = Value::Ulong(mechanism::slh_dsa::number(*parameter_set));
+                asymmetric(context, "slh-dsa-key-pair-gen", vec![(CKA_PARAMETER_SET, set)], halves)
+            }
+            Pair::MlKem { parameter_set, halves } => {
+                let set = match parameter_set {
+                    MlKemSet::MlKem512 => CKP_ML_KEM_512,
+                    MlKemSet::MlKem768 => CKP_ML_KEM_768,
+                    MlKemSet::MlKem1024 => CKP_ML_KEM_1024,
+                };
+                let kind = vec![(CKA_PARAMETER_SET, Value::Ulong(set))];
+                asymmetric(context, "ml-kem-key-pair-gen", kind, halves)
+            }
+        }
+    }
+}

@@ -1,0 +1,388 @@
+//! `key import`: keys made elsewhere. Each file, and each object of another token, is one transaction: once it is
+//! reported as imported, all of it is stored, whatever happens later. CKA_LOCAL, CKA_ALWAYS_SENSITIVE and
+//! CKA_NEVER_EXTRACTABLE are always false for imported keys.
+
+mod ber;
+mod diagnosis;
+mod encryption;
+mod jwk;
+mod legacy_pem;
+mod other_forms;
+#[cfg(unix)]
+mod pkcs11;
+mod pkcs12;
+pub mod place;
+pub mod read;
+pub mod sound;
+mod ssh;
+mod transport;
+pub mod wrapped;
+
+use super::find;
+use super::method::{Hashes, Method};
+use crate::Run;
+use crate::context::Context;
+use crate::output::{Answer, Failure, Outcome, notice};
+use crate::progress::Progress;
+use cryptoki_sys::*;
+use place::{Placed, Placing, Refused};
+use read::{Encoding, Item, KeyPassword, Kind};
+use serde_json::{Value as Json, json};
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use strongroom_base::error::Error;
+use strongroom_base::format::hex;
+use strongroom_client::admin::Session;
+use wrapped::{KeyTypeClass, Wrapped};
+
+/// Bring in keys that were made elsewhere: `key import FILE` finds out what the file is.
+///
+/// It reads private and public keys and certificates, one or many in a file: PEM and DER (PKCS#8, PKCS#1, SEC 1, X.509,
+/// PKCS#7), PKCS#12, JSON Web Keys, TLS secrets of Kubernetes, and the keys of OpenSSH and PuTTY; encrypted ones, too. The
+/// commands below take one kind each.
+#[derive(clap::Args)]
+#[command(
+    subcommand_negates_reqs = true,
+    arg_required_else_help = true,
+    override_usage = "strongroom key import <FILE>... [OPTIONS]\n       strongroom key import <COMMAND>"
+)]
+pub struct Import {
+    /// Files, or folders with files called as keys usually are.
+    #[arg(required = true)]
+    files: Vec<PathBuf>,
+    #[command(flatten)]
+    password: KeyPassword,
+    #[command(flatten)]
+    placing: Placing,
+    #[command(subcommand)]
+    command: Option<Command>,
+}
+
+#[derive(clap::Subcommand)]
+pub enum Command {
+    /// Keys and certificates of PEM or DER files: PKCS#8 (encrypted or not), SEC1, PKCS#1, X.509.
+    #[command(override_usage = "strongroom key import pem <FILE>... [OPTIONS]")]
+    Pem {
+        /// Files, or folders with files called .pem, .key, .der, .crt or .cer.
+        #[arg(required = true)]
+        files: Vec<PathBuf>,
+        #[command(flatten)]
+        password: KeyPassword,
+        #[command(flatten)]
+        placing: Placing,
+    },
+    /// Keys with their certificates of PKCS#12 files.
+    #[command(override_usage = "strongroom key import pkcs12 <FILE>... [OPTIONS]")]
+    Pkcs12 {
+        /// Files, or folders with files called .p12 or .pfx.
+        #[arg(required = true)]
+        files: Vec<PathBuf>,
+        #[command(flatten)]
+        password: KeyPassword,
+        #[command(flatten)]
+        placing: Placing,
+    },
+    /// Keys and certificates of another token, such as SoftHSM2's, by its PKCS#11 library.
+    #[command(override_usage = "strongroom key import pkcs11 <MODULE> [OPTIONS]")]
+    #[cfg(unix)]
+    Pkcs11(pkcs11::Pkcs11),
+    /// Secret keys, a file for each.
+    #[command(
+        visible_alias = "raw",
+        override_usage = "strongroom key import secret <FILE>... --key-type <KEY_TYPE> [OPTIONS]"
+    )]
+    Secret {
+        /// Files, or folders with files called .bin, .key or .hex.
+        #[arg(required = true)]
+        files: Vec<PathBuf>,
+        /// What the keys are for: AES, or MACs and derivation (generic-secret).
+        #[arg(long, value_enum)]
+        key_type: SecretType,
+        /// How a key stands in its file [default: binary, unless it looks like text].
+        #[arg(long, value_enum)]
+        encoding: Option<Encoding>,
+        #[command(flatten)]
+        placing: Placing,
+    },
+    /// A key that was wrapped with a transport key's public half (CKM_RSA_AES_KEY_WRAP).
+    #[command(
+        override_usage = "strongroom key import wrapped <FILE> --transport <KEY> --key-type-class <CLASS> [OPTIONS]"
+    )]
+    Wrapped {
+        /// The file with the wrapped key.
+        file: PathBuf,
+        /// The transport key, by its label or id.
+        #[arg(long, value_name = "KEY")]
+        transport: String,
+        /// What the key is.
+        #[arg(long, value_enum, value_name = "CLASS")]
+        key_type_class: KeyTypeClass,
+        #[command(flatten)]
+        hashes: Hashes,
+        /// Delete the transport key afterwards.
+        #[arg(long)]
+        delete_transport: bool,
+        #[command(flatten)]
+        placing: Placing,
+    },
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum SecretType {
+    Aes,
+    GenericSecret,
+}
+
+/// Extensions of files that hold keys or certificates.
+const EXTENSIONS: [&str; 13] =
+    ["pem", "key", "der", "crt", "cer", "p12", "pfx", "p7b", "p7c", "p8", "ppk", "pub", "jwk"];
+
+const IMPORTED: &str = "imported";
+const WOULD_BE_IMPORTED: &str = "would be imported";
+const NOT_EXTRACTABLE: &str = "not extractable";
+
+#[derive(Default)]
+struct Row {
+    source: String,
+    outcome: &'static str,
+    label: String,
+    objects: Vec<String>,
+    key_id: String,
+    dates: Option<[String; 2]>,
+    finished: Vec<Json>,
+    notes: Vec<String>,
+}
+
+impl Row {
+    fn of(source: &str, placed: Placed, is_dry_run: bool) -> Row {
+        let imported = if is_dry_run { WOULD_BE_IMPORTED } else { IMPORTED };
+        Row {
+            source: source.into(),
+            outcome: if placed.present { "there already" } else { imported },
+            label: placed.label,
+            objects: placed.made,
+            key_id: hex(&placed.id),
+            dates: placed.dates,
+            finished: placed.finished.iter().map(|rotation| json!(rotation)).collect(),
+            notes: placed.notes,
+        }
+    }
+
+    /// The row in JSON. `noun` is the field for its source: `file` or `object`. `with_dates`: some row has a certificate.
+    fn json_row(self, noun: &str, with_dates: bool) -> Json {
+        let Row { source, outcome, label, objects, key_id, dates, .. } = self;
+        let mut row =
+            json!({ noun: source, "outcome": outcome, "label": label, "objects": objects, "key_id": key_id });
+        if with_dates {
+            let [from, until] = dates.unwrap_or_default();
+            (row["valid_from"], row["valid_until"]) = (from.into(), until.into());
+        }
+        row
+    }
+}
+
+/// Replaces each folder by its files with these extensions, in the order of their names.
+fn walked(paths: &[PathBuf], extensions: &[&str]) -> Result<Vec<PathBuf>, Failure> {
+    let mut files = Vec::new();
+    for path in paths {
+        if !path.is_dir() {
+            files.push(path.clone());
+            continue;
+        }
+        let unreadable = |e: std::io::Error| Failure::new(format!("{}: {e}.", path.display()));
+        let entries = std::fs::read_dir(path)
+            .map_err(unreadable)?
+            .collect::<Result<Vec<_>, _>>()
+            .map_err(unreadable)?;
+        let mut found: Vec<PathBuf> = entries.into_iter().map(|entry| entry.path()).collect();
+        let fits = |file: &PathBuf| {
+            let extension = file.extension().unwrap_or_default().to_string_lossy().to_ascii_lowercase();
+            extensions.contains(&&*extension) && !file.is_dir()
+        };
+        found.retain(fits);
+        found.sort();
+        if found.is_empty() {
+            return Err(Failure::new(format!(
+                "{}: no file there is called {}.",
+                path.display(),
+                extensions.join(", ")
+            ))
+            .next("name the files themselves."));
+        }
+        files.extend(found);
+    }
+    Ok(files)
+}
+
+/// Whether this error would also stop every further import.
+fn hopeless(error: Error) -> bool {
+    matches!(
+        error,
+        Error::DeviceMemory
+            | Error::DeviceError
+            | Error::DeviceRemoved
+            | Error::UserNotLoggedIn
+            | Error::TokenWriteProtected
+    )
+}
+
+/// Imports each file on its own, and reports on each.
+pub fn files(
+    context: &mut Context,
+    paths: &[PathBuf],
+    extensions: &[&str],
+    placing: &Placing,
+    mut read: impl FnMut(&Path) -> Result<Vec<Item>, Failure>,
+) -> Outcome {
+    let paths = walked(paths, extensions)?;
+    let files: Vec<_> = paths.iter().map(|path| (path.display().to_string(), path)).collect();
+    each(context, "file", &files, placing, false, |path, session| {
+        place::place(session, placing, &read(path)?, &read::stem(path))
+    })
+}
+
+/// Imports each named source on its own, and reports on each. `noun` says what a source is.
+fn each<T>(
+    context: &mut Context,
+    noun: &str,
+    sources: &[(String, T)],
+    placing: &Placing,
+    is_dry_run: bool,
+    mut import: impl FnMut(&T, &Session) -> Result<Placed, Refused>,
+) -> Outcome {
+    if sources.len() > 1 && (placing.label.is_some() || placing.id.is_some()) {
+        return Err(Failure::usage(format!("--label and --id are for one {noun}.")));
+    }
+    let session = context.user_session()?;
+    if let [(name, source)] = sources {
+        return match import(source, &session) {
+            Ok(placed) => {
+                let rows = vec![Row::of(name, placed, is_dry_run)];
+                tell_namesakes(&session, &rows)?;
+                Ok(answer(noun, rows))
+            }
+            Err(Refused::Source(failure) | Refused::NotExtractable(failure)) => Err(failure.about(name)),
+            Err(Refused::Token(error)) => Err(error.into()),
+        };
+    }
+    let mut progress = Progress::new(format!("{noun}s"));
+    let (mut rows, mut reasons, mut stopped) = (Vec::new(), Vec::new(), false);
+    for (done, (name, source)) in sources.iter().enumerate() {
+        let mut failed = |outcome, failure: Failure| {
+            reasons.push(failure.about(name).in_a_line());
+            Row { source: name.clone(), outcome, ..Row::default() }
+        };
+        rows.push(match stopped {
+            true => Row { source: name.clone(), outcome: "not tried", ..Row::default() },
+            false => match import(source, &session) {
+                Ok(placed) => Row::of(name, placed, is_dry_run),
+                Err(Refused::Source(failure)) => failed("failed", failure),
+                Err(Refused::NotExtractable(failure)) => failed(NOT_EXTRACTABLE, failure),
+                Err(Refused::Token(error)) => {
+                    stopped = hopeless(error);
+                    failed("failed", error.into())
+                }
+            },
+        });
+        progress.at(done as u64 + 1, sources.len() as u64);
+    }
+    progress.end();
+    tell_namesakes(&session, &rows)?;
+    summary(noun, rows, &reasons, placing, is_dry_run)
+}
+
+fn answer(noun: &str, rows: Vec<Row>) -> Answer {
+    // Only now: the report on a failed file takes all earlier notices for its reasons.
+    rows.iter().flat_map(|row| row.notes.clone()).for_each(notice);
+    let finished: Vec<Json> = rows.iter().flat_map(|row| row.finished.clone()).collect();
+    let with_dates = rows.iter().any(|row| row.dates.is_some());
+    let rows = rows.into_iter().map(|row| row.json_row(noun, with_dates)).collect();
+    let answer = Answer::rows(&format!("{noun}s"), rows);
+    if finished.is_empty() { answer } else { answer.with("finished_rotations", finished.into()) }
+}
+
+/// Warns of labels that several keys have now. Comes after the reports on failed imports.
+fn tell_namesakes(session: &Session, rows: &[Row]) -> Result<(), Failure> {
+    let labels: BTreeSet<_> =
+        rows.iter().filter(|row| row.outcome == IMPORTED).map(|row| &row.label).collect();
+    labels.into_iter().try_for_each(|label| find::tell_namesakes(session, label))
+}
+
+fn summary(noun: &str, rows: Vec<Row>, reasons: &[String], placing: &Placing, is_dry_run: bool) -> Outcome {
+    let all = rows.len();
+    let mendable = rows.iter().filter(|row| matches!(row.outcome, "failed" | "not tried")).count();
+    let failed = mendable + rows.iter().filter(|row| row.outcome == NOT_EXTRACTABLE).count();
+    let answer = answer(noun, rows);
+    if failed == 0 {
+        return Ok(answer);
+    }
+    let next = match failed == all {
+        _ if mendable == 0 => "let programs use these where they are until they, or new keys, are here.",
+        _ if is_dry_run => "mend that, and run it without --dry-run.",
+        true => "mend that, and run it again.",
+        false if placing.skip_existing => "the others are in the token; mend these, and run it again.",
+        false => "the others are in the token; mend these, and run it again with --skip-existing.",
+    };
+    let verb = if is_dry_run { "would not be" } else { "were not" };
+    let failure = Failure::new(format!("{failed} of {all} {noun}s {verb} imported.")).next(next);
+    Err(reasons.iter().fold(failure, Failure::because).showing(answer))
+}
+
+impl Run for Import {
+    fn run(&self, context: &mut Context) -> Outcome {
+        let Import { files: paths, password, placing, command } = self;
+        if let Some(command) = command {
+            return match paths.is_empty() {
+                true => command.run(context),
+                false => Err(Failure::usage("Files go after the kind that they are said to be.")
+                    .next("leave the kind out; a file that is called so is ./NAME.")),
+            };
+        }
+        let mut passwords = password.reader();
+        files(context, paths, &EXTENSIONS, placing, |path| read::keys(path, &mut passwords))
+    }
+}
+
+impl Run for Command {
+    fn run(&self, context: &mut Context) -> Outcome {
+        match self {
+            Command::Pem { files: paths, password, placing } => {
+                let mut passwords = password.reader();
+                let extensions = ["pem", "key", "der", "crt", "cer"];
+                files(context, paths, &extensions, placing, |path| read::keys(path, &mut passwords))
+            }
+            Command::Pkcs12 { files: paths, password, placing } => {
+                let mut passwords = password.reader();
+                files(context, paths, &["p12", "pfx"], placing, |path| read::container(path, &mut passwords))
+            }
+            #[cfg(unix)]
+            Command::Pkcs11(other) => other.run(context),
+            Command::Secret { files: paths, key_type, encoding, placing } => {
+                let number = match key_type {
+                    SecretType::Aes => CKK_AES,
+                    SecretType::GenericSecret => CKK_GENERIC_SECRET,
+                };
+                files(context, paths, &["bin", "key", "hex"], placing, |path| {
+                    let value = read::secret(path, *encoding)?;
+                    Ok(vec![Item { kind: Kind::Secret(number, value), name: None }])
+                })
+            }
+            Command::Wrapped { file, transport, key_type_class, hashes, delete_transport, placing } => {
+                let blob = read::file(file)?;
+                let session = context.user_session()?;
+                let unwrapping = transport::usable(&session, transport)?;
+                if *delete_transport {
+                    transport::must_be_one(&session, unwrapping, transport)?;
+                }
+                let (method, kind) = (Method::RsaAes, *key_type_class);
+                let name = transport;
+                let wrapped = Wrapped { method, kind, hashes, unwrapping, name, blob: &blob, placing };
+                let answer = wrapped.import(&session, &read::stem(file))?;
+                if *delete_transport {
+                    transport::delete(&session, unwrapping)?;
+                }
+                Ok(answer)
+            }
+        }
+    }
+}

@@ -1,0 +1,221 @@
+//! BER (X.690) as DER: NSS, Firefox, Thunderbird and Bouncy Castle write PKCS#12 and PKCS#7 with open lengths, and
+//! strings in pieces. What needs no change stays as it is, byte by byte, so that signatures still fit.
+
+use strongroom_crypto::Secret;
+use strongroom_crypto::der::{OCTET_STRING, Reader, SEQUENCE};
+use zeroize::Zeroizing;
+
+const CONSTRUCTED: u8 = 0x20;
+/// An OCTET STRING in pieces.
+const PIECES: u8 = OCTET_STRING | CONSTRUCTED;
+/// A length that the end mark tells.
+const OPEN: u8 = 0x80;
+const END: &[u8] = &[0, 0];
+/// How deep elements are looked into. Certificates in PKCS#7 go down to about 15.
+const DEPTH: u8 = 40;
+
+pub const SET: u8 = 0x31;
+
+/// One element in BER, with a length in any form.
+#[derive(Clone, Copy)]
+pub struct Element<'a> {
+    /// The first byte of its tag.
+    pub tag: u8,
+    pub contents: &'a [u8],
+    /// With tag, length and end-of-contents octets.
+    pub whole: &'a [u8],
+}
+
+impl<'a> Element<'a> {
+    /// The elements inside; `None` if it is primitive, or its contents are malformed.
+    pub fn children(&self) -> Option<Vec<Element<'a>>> {
+        series(self.contents).filter(|_| self.tag & CONSTRUCTED != 0)
+    }
+
+    fn is_well_formed(&self, depth: u8) -> bool {
+        let are_well_formed = |all: Vec<Element<'_>>| all.iter().all(|child| child.is_well_formed(depth - 1));
+        self.tag & CONSTRUCTED == 0 || depth > 0 && self.children().is_some_and(are_well_formed)
+    }
+}
+
+/// Why bytes do not begin with an element.
+pub enum Malformed {
+    Truncated,
+    Invalid,
+}
+
+/// The first element, and the bytes after it.
+pub fn split(bytes: &[u8]) -> Result<(Element<'_>, &[u8]), Malformed> {
+    split_within(bytes, DEPTH)
+}
+
+fn split_within(bytes: &[u8], depth: u8) -> Result<(Element<'_>, &[u8]), Malformed> {
+    const LONG_TAG: u8 = 0x1f;
+    let (&tag, mut after) = bytes.split_first().ok_or(Malformed::Truncated)?;
+    if tag & LONG_TAG == LONG_TAG {
+        after = &after[after.iter().position(|byte| *byte < 0x80).ok_or(Malformed::Truncated)? + 1..];
+    }
+    let (&first, after) = after.split_first().ok_or(Malformed::Truncated)?;
+    let (contents, rest) = match first {
+        OPEN if tag & CONSTRUCTED != 0 && depth > 0 => {
+            let mut rest = after;
+            while !rest.starts_with(END) {
+                rest = split_within(rest, depth - 1)?.1;
+            }
+            (&after[..after.len() - rest.len()], &rest[END.len()..])
+        }
+        OPEN | 0x85.. => return Err(Malformed::Invalid),
+        _ => definite(first, after).ok_or(Malformed::Truncated)?,
+    };
+    Ok((Element { tag, contents, whole: &bytes[..bytes.len() - rest.len()] }, rest))
+}
+
+/// The elements that follow one another in these bytes; `None` if anything else is among them.
+pub fn series(mut bytes: &[u8]) -> Option<Vec<Element<'_>>> {
+    let mut elements = Vec::new();
+    while !bytes.is_empty() {
+        let (element, rest) = split(bytes).ok()?;
+        elements.push(element);
+        bytes = rest;
+    }
+    Some(elements)
+}
+
+/// Whether the bytes are one SEQUENCE in which every length fits.
+pub fn is_well_formed(bytes: &[u8]) -> bool {
+    matches!(split(bytes), Ok((element, [])) if element.tag == SEQUENCE && element.is_well_formed(DEPTH))
+}
+
+/// The DER of one element in BER. What is no BER comes back as it is.
+pub fn to_der(ber: &[u8]) -> Secret {
+    // With room for longer headers, so that nothing secret moves and leaves a copy.
+    let mut der = Zeroizing::new(Vec::with_capacity(2 * ber.len()));
+    let mut rest = ber;
+    match element(&mut rest, &mut der, DEPTH, false) {
+        Some(()) if rest.is_empty() => Secret::from(&der[..]),
+        _ => Secret::from(ber),
+    }
+}
+
+/// Reads the element that `rest` begins with, and writes it to the end of `der`; of a piece only what is in it.
+fn element(rest: &mut &[u8], der: &mut Vec<u8>, depth: u8, is_piece: bool) -> Option<()> {
+    let (whole, start) = (*rest, der.len());
+    let [tag, first, after @ ..] = whole else { return None };
+    let is_string = matches!(*tag, OCTET_STRING | PIECES);
+    let deeper = depth.checked_sub(1).filter(|_| tag & CONSTRUCTED != 0);
+    if is_piece && !is_string {
+        return None;
+    }
+    if *first == OPEN {
+        *rest = after;
+        elements(rest, der, deeper?, is_string)?;
+        *rest = rest.strip_prefix(END)?;
+    } else {
+        let (contents, after) = definite(*first, after)?;
+        *rest = after;
+        let mut inside = contents;
+        let is_read = deeper.is_some_and(|depth| elements(&mut inside, der, depth, is_string).is_some())
+            && inside.is_empty();
+        if *tag == PIECES && !is_read {
+            return None;
+        }
+        if *tag != PIECES && (!is_read || der[start..] == *contents) {
+            der.truncate(start);
+            der.extend_from_slice(if is_piece { contents } else { &whole[..whole.len() - after.len()] });
+            return Some(());
+        }
+    }
+    if !is_piece {
+        let header = header(if *tag == PIECES { OCTET_STRING } else { *tag }, der.len() - start);
+        der.splice(start..start, header);
+    }
+    Some(())
+}
+
+/// Reads elements up to an end mark, or to the end.
+fn elements(rest: &mut &[u8], der: &mut Vec<u8>, depth: u8, are_pieces: bool) -> Option<()> {
+    while !rest.is_empty() && !rest.starts_with(END) {
+        element(rest, der, depth, are_pieces)?;
+    }
+    Some(())
+}
+
+/// The contents of an element that says its length, and what follows it.
+fn definite(first: u8, after: &[u8]) -> Option<(&[u8], &[u8])> {
+    let (length, after) = match usize::from(first) {
+        short @ ..0x80 => (short, after),
+        long => {
+            let (digits, after) = after.split_at_checked(long - 0x80).filter(|_| long <= 0x84)?;
+            (digits.iter().fold(0, |length, digit| length << 8 | usize::from(*digit)), after)
+        }
+    };
+    after.split_at_checked(length)
+}
+
+fn header(tag: u8, length: usize) -> Vec<u8> {
+    match length {
+        ..0x80 => vec![tag, length as u8],
+        _ => {
+            let digits = length.to_be_bytes();
+            let digits = &digits[length.leading_zeros() as usize / 8..];
+            [&[tag, 0x80 | digits.len() as u8], digits].concat()
+        }
+    }
+}
+
+/// The contents of an OCTET STRING with the tag [0] instead of its own, which may be in pieces in BER.
+pub fn pieces(mut from: Reader<'_>) -> Option<Vec<u8>> {
+    if let Some(whole) = from.take(0x80) {
+        return Some(whole.to_vec());
+    }
+    let (mut pieces, mut whole) = (Reader::new(from.take(0x80 | CONSTRUCTED)?), Vec::new());
+    while !pieces.is_empty() {
+        whole.extend_from_slice(pieces.take(OCTET_STRING)?);
+    }
+    Some(whole)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn open_lengths_and_pieces_become_der() {
+        for (ber, der) in [
+            (&[0x30, 0x80, 2, 1, 5, 0, 0][..], &[0x30, 3, 2, 1, 5][..]),
+            (&[0x30, 0x80, 0x30, 0x80, 0, 0, 0, 0], &[0x30, 2, 0x30, 0]),
+            (&[0x24, 0x80, 4, 1, 7, 4, 2, 8, 9, 0, 0], &[4, 3, 7, 8, 9]),
+            (&[0x24, 7, 4, 1, 7, 4, 2, 8, 9], &[4, 3, 7, 8, 9]),
+            (&[0x24, 0], &[4, 0]),
+            (&[0x30, 8, 0xa0, 0x80, 0x24, 0x80, 0, 0, 0, 0], &[0x30, 4, 0xa0, 2, 4, 0]),
+        ] {
+            assert_eq!(to_der(ber)[..], *der, "{ber:x?}");
+        }
+        let long = [&[0x24, 0x80, 4, 0x82, 1, 0][..], &[3; 256], &[4, 1, 3, 0, 0]].concat();
+        assert_eq!(to_der(&long)[..], [&[4, 0x82, 1, 1][..], &[3; 257]].concat());
+    }
+
+    #[test]
+    fn der_and_what_is_no_ber_stay_as_they_are() {
+        let deep = [0x30, 0x80].repeat(100_000);
+        for same in [
+            &[0x30, 3, 2, 1, 5][..],
+            // A length that is longer than it must be, as in a certificate that somebody signed so.
+            &[0x30, 0x81, 3, 2, 1, 5],
+            // A string that looks like BER.
+            &[4, 4, 0x30, 0x80, 0, 0],
+            // Cut, without an end, with more behind it, of open length and yet primitive, and longer than all memory.
+            &[0x30, 0x80, 2, 1],
+            &[0x30, 0x80, 2, 1, 5],
+            &[0x30, 0x80, 0, 0, 0],
+            &[4, 0x80, 0, 0],
+            &[0x30, 0x84, 0xff, 0xff, 0xff, 0xff, 0],
+            &[0x30, 0xff],
+            &[0x30],
+            &[],
+            &deep,
+        ] {
+            assert_eq!(to_der(same)[..], *same, "{:x?}", &same[..same.len().min(9)]);
+        }
+    }
+}

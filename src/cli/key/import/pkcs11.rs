@@ -1,0 +1,233 @@
+//! `key import pkcs11`: copies keys and certificates from another token, through its own PKCS#11 library. A secret key
+//! whose value can be read is read. All other keys leave that token wrapped, under a key that is made here for this.
+
+mod module;
+
+use super::place::{self, Placed, Placing, Refused};
+use super::read::{Item, Kind};
+use super::{diagnosis, each};
+use crate::context::Context;
+use crate::identity::{ask, variable};
+use crate::key::describe::Seen;
+use crate::output::{Failure, Outcome, quoted};
+use crate::parameters::Bytes;
+use cryptoki_sys::*;
+use module::{Module, Refusal, Session};
+use std::path::{Path, PathBuf};
+use strongroom_base::format::hex;
+use strongroom_client::admin::Session as OwnSession;
+use strongroom_crypto::{Secret, aes, pkcs8};
+use strongroom_model::object::Value;
+use strongroom_pkcs11::MANUFACTURER;
+
+const VARIABLE: &str = "STRONGROOM_FROM_PIN";
+
+const CLASSES: [(CK_OBJECT_CLASS, &str); 3] =
+    [(CKO_PRIVATE_KEY, "private key"), (CKO_SECRET_KEY, "secret key"), (CKO_CERTIFICATE, "certificate")];
+
+#[derive(clap::Args)]
+pub struct Pkcs11 {
+    /// The other token's library, such as /usr/lib/softhsm/libsofthsm2.so; its PIN: STRONGROOM_FROM_PIN, or it is asked for.
+    module: PathBuf,
+    /// The other token's label [default: the only token there].
+    #[arg(long, value_name = "LABEL")]
+    from_token: Option<String>,
+    /// Show what would be imported, and store nothing.
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    placing: Placing,
+}
+
+/// A key or certificate on the other token.
+struct Original {
+    class: CK_OBJECT_CLASS,
+    handle: CK_OBJECT_HANDLE,
+    label: String,
+    id: Vec<u8>,
+}
+
+impl From<Refusal> for Refused {
+    fn from(refusal: Refusal) -> Refused {
+        Refused::Source(refusal.into())
+    }
+}
+
+/// Slot and label of the token to import from.
+fn token(module: &Module, label: Option<&str>) -> Result<(CK_SLOT_ID, String), Failure> {
+    let mut tokens = module.tokens()?;
+    let labels = tokens.iter().map(|(_, label)| label.as_str()).collect::<Vec<_>>().join(", ");
+    tokens.retain(|(_, own)| label.is_none_or(|label| label == own));
+    match (tokens.pop(), tokens.is_empty()) {
+        (Some(token), true) => Ok(token),
+        (Some(_), false) => Err(Failure::new(format!("There are several tokens: {labels}."))
+            .next("say which with --from-token; labels that are the same must be changed there first.")),
+        (None, _) if labels.is_empty() => {
+            Err(Failure::new("That library shows no token that is initialised.")
+                .next("run this as a user who may read that token (SoftHSM2: `softhsm2-util --show-slots`)."))
+        }
+        (None, _) => Err(Failure::new(format!("No token there has that label; there is: {labels}."))
+            .next("name it with --from-token.")),
+    }
+}
+
+fn log_in<'a>(module: &'a Module, (slot, label): &(CK_SLOT_ID, String)) -> Result<Session<'a>, Failure> {
+    let pin = variable(VARIABLE).map_or_else(|| ask(&format!("PIN of the token {label}"), VARIABLE), Ok)?;
+    module.log_in(*slot, &pin).map_err(|refusal| match refusal.code {
+        CKR_PIN_INCORRECT | CKR_PIN_LEN_RANGE | CKR_PIN_INVALID => Failure::new(format!(
+            "The PIN of the token {label} is wrong; the attempt counts there."
+        ))
+        .next(format!("try again with that token's user PIN ({VARIABLE}): too many wrong ones may lock it.")),
+        CKR_PIN_LOCKED => Failure::new(format!("The PIN of the token {label} is locked."))
+            .next("its security officer gives a new one, with that token's own tools."),
+        _ => refusal.into(),
+    })
+}
+
+/// All keys and certificates of the token, each with a name for people. Keys come first, so that certificates find
+/// theirs.
+fn originals(session: &Session<'_>) -> Result<Vec<(String, Original)>, Failure> {
+    let mut originals = Vec::new();
+    for (class, _) in CLASSES {
+        for handle in session.find(class)? {
+            let bytes =
+                |kind| Ok::<_, Failure>(session.attribute(handle, kind)?.unwrap_or_default().to_vec());
+            let (mut label, id) = (String::from_utf8_lossy(&bytes(CKA_LABEL)?).into_owned(), bytes(CKA_ID)?);
+            if label.is_empty() {
+                label = hex(&id);
+            }
+            let original = Original { class, handle, label, id };
+            originals.push((original.name(), original));
+        }
+    }
+    Ok(originals)
+}
+
+impl Original {
+    fn name(&self) -> String {
+        let word = CLASSES.iter().find(|(class, _)| *class == self.class).map_or("", |(_, word)| word);
+        format!("{word} {}", self.label)
+    }
+
+    /// The refusal for a key that cannot leave its token. A key that was not generated there came from a file.
+    fn stays(&self, session: &Session<'_>, why: &str) -> Refused {
+        let value = |kind| session.attribute(self.handle, kind).ok().flatten();
+        if value(CKA_LOCAL).is_none_or(|local| local[..] != [CK_FALSE]) {
+            return Refused::NotExtractable(Failure::new(why).next("make a new key here in its place."));
+        }
+        let source = match self.class {
+            CKO_PRIVATE_KEY => "FILE",
+            _ if value(CKA_KEY_TYPE).is_some_and(|kind| kind[..] == CKK_AES.to_ne_bytes()) => {
+                "secret FILE --key-type aes"
+            }
+            _ => "secret FILE --key-type generic-secret",
+        };
+        let label = quoted(Path::new(&self.label));
+        let id = if self.id.is_empty() { String::new() } else { format!(" --id {}", hex(&self.id)) };
+        Refused::NotExtractable(Failure::new(why).next(format!(
+            "it was imported into that token, so import its file: `strongroom key import {source} --label {label}{id}`."
+        )))
+    }
+
+    /// The attribute that identifies a private key: its modulus, or the point of the one public key with its CKA_ID.
+    fn public_part(&self, session: &Session<'_>) -> Option<(CK_ATTRIBUTE_TYPE, Value)> {
+        let value = |object, kind| session.attribute(object, kind).ok().flatten().map(|value| value.to_vec());
+        if let Some(modulus) = value(self.handle, CKA_MODULUS).filter(|modulus| !modulus.is_empty()) {
+            return Some((CKA_MODULUS, Value::Bytes(modulus)));
+        }
+        let mut halves = session.find(CKO_PUBLIC_KEY).ok()?;
+        halves.retain(|half| !self.id.is_empty() && value(*half, CKA_ID).as_ref() == Some(&self.id));
+        let [half] = halves[..] else { return None };
+        Some((CKA_EC_POINT, Value::Bytes(value(half, CKA_EC_POINT).filter(|point| !point.is_empty())?)))
+    }
+
+    /// The result for a private key that cannot leave its token, if it has been imported here from its file.
+    fn imported_from_file(&self, session: &Session<'_>, own: &OwnSession) -> Option<Placed> {
+        if self.class != CKO_PRIVATE_KEY {
+            return None;
+        }
+        let terms = [(CKA_CLASS, Value::Ulong(CKO_PRIVATE_KEY)), self.public_part(session)?];
+        let key = Seen { session: own, key: own.find(terms).ok()?.pop()? };
+        let label = String::from_utf8_lossy(&key.bytes(CKA_LABEL)).into_owned();
+        Some(Placed { label, id: key.bytes(CKA_ID), present: true, ..Placed::default() })
+    }
+
+    /// Gets the key wrapped, and unwraps it here: for a key whose value cannot be read.
+    fn unwrapped(&self, session: &Session<'_>) -> Result<Secret, Refused> {
+        let extractable = session.attribute(self.handle, CKA_EXTRACTABLE)?;
+        if extractable.is_some_and(|value| value[..] == [CK_FALSE]) {
+            return Err(self.stays(session, "It is not extractable: it never leaves that token."));
+        }
+        let under = Secret::random(32)?;
+        let wrapped = session.wrap(self.handle, &under).map_err(|refusal| match refusal.code {
+            CKR_KEY_NOT_WRAPPABLE | CKR_KEY_UNEXTRACTABLE => {
+                self.stays(session, "That token does not wrap it: no keys of its kind, or only under keys that are trusted there.")
+            }
+            _ => refusal.into(),
+        })?;
+        let opened = aes::key_wrap::unwrap(&under, true, &wrapped);
+        Ok(opened.map_err(|_| {
+            Failure::new("What that token wrapped is no AES key wrap with padding (RFC 5649).")
+        })?)
+    }
+
+    fn kind(&self, session: &Session<'_>) -> Result<Kind, Refused> {
+        let value = |kind| session.attribute(self.handle, kind);
+        Ok(match self.class {
+            CKO_CERTIFICATE => Kind::Certificate(value(CKA_VALUE)?.unwrap_or_default().to_vec()),
+            CKO_SECRET_KEY => {
+                let number = |kind| {
+                    let bytes = value(kind)?.and_then(|value| value[..].try_into().ok());
+                    Ok::<_, Refused>(bytes.map(CK_ULONG::from_ne_bytes))
+                };
+                let mut key = value(CKA_VALUE)?.map_or_else(|| self.unwrapped(session), Ok)?;
+                // SoftHSM2 pads the key with zeros to a whole block before it wraps it.
+                key.truncate(number(CKA_VALUE_LEN)?.map_or(key.len(), |length| length as usize));
+                Kind::Secret(number(CKA_KEY_TYPE)?.unwrap_or(CKK_GENERIC_SECRET), key)
+            }
+            _ => {
+                let bytes = self.unwrapped(session)?;
+                Kind::Private(pkcs8::decode_wrapped(&bytes).map_err(|_| {
+                    let unpadded = super::ber::split(&bytes).map_or(&bytes[..], |(key, _)| key.whole);
+                    diagnosis::explain(Path::new(&self.name()), unpadded, Some("key"))
+                })?)
+            }
+        })
+    }
+}
+
+impl Pkcs11 {
+    pub fn run(&self, context: &mut Context) -> Outcome {
+        // Opens this token first: another copy of this library, such as one behind p11-kit's proxy, could take it
+        // otherwise.
+        context.session()?;
+        let module = Module::load(&self.module)?;
+        if module.manufacturer()? == MANUFACTURER {
+            return Err(Failure::new("That is Strongroom's own library, and no other token's.")
+                .next("`strongroom key wrap` and `key import wrapped` take a key from one Strongroom token to another."));
+        }
+        let token = token(&module, self.from_token.as_deref())?;
+        let session = log_in(&module, &token)?;
+        let originals = originals(&session)?;
+        if originals.is_empty() {
+            return Err(Failure::new(format!("The token {} holds no key and no certificate.", token.1))
+                .next("name another with --from-token, if there is one."));
+        }
+        // A migration takes several runs, so what an earlier run imported is no error.
+        let placing = Placing { skip_existing: true, ..self.placing.clone() };
+        let import = if self.dry_run { place::preview } else { place::place };
+        each(context, "object", &originals, &placing, self.dry_run, |original, own| {
+            let id = Some(Bytes(original.id.clone())).filter(|Bytes(id)| !id.is_empty());
+            let placing = Placing { id: placing.id.clone().or(id), ..placing.clone() };
+            match original.kind(&session) {
+                Ok(kind) => {
+                    import(own, &placing, &[Item { kind, name: Some(original.label.clone()) }], &token.1)
+                }
+                Err(refused @ Refused::NotExtractable(_)) => {
+                    original.imported_from_file(&session, own).ok_or(refused)
+                }
+                Err(refused) => Err(refused),
+            }
+        })
+    }
+}

@@ -1,0 +1,204 @@
+//! Another PKCS#11 library, loaded into this process, with the few calls that `key import pkcs11` needs. Its sessions
+//! are read-only, so nothing that lasts changes on the other token. This is the command's only file with `unsafe`.
+
+#![allow(unsafe_code)]
+
+use crate::explain;
+use crate::output::Failure;
+use cryptoki_sys::*;
+use std::path::Path;
+use std::ptr::{from_ref, null_mut};
+use strongroom_crypto::Secret;
+use strongroom_token::store::real_path;
+
+/// A call that returned something else than CKR_OK.
+pub struct Refusal {
+    call: &'static str,
+    pub code: CK_RV,
+}
+
+impl From<Refusal> for Failure {
+    fn from(refusal: Refusal) -> Failure {
+        let name = match explain::find(&refusal.code.to_string()) {
+            Some(error) => error.name().to_owned(),
+            None => format!("{:#x}", refusal.code),
+        };
+        Failure::new(format!("The other token's library answers {name} to {}.", refusal.call))
+    }
+}
+
+type Answer<T> = Result<T, Refusal>;
+
+/// Finalized and unloaded when dropped.
+pub struct Module {
+    functions: CK_FUNCTION_LIST,
+    _library: Pkcs11,
+}
+
+macro_rules! call {
+    ($module:expr, $name:ident($($argument:expr),*)) => {{
+        let code = match $module.functions.$name {
+            // SAFETY: pointers are to values that live over the call, each with its length where the standard has one.
+            Some(function) => unsafe { function($($argument),*) },
+            None => CKR_FUNCTION_NOT_SUPPORTED,
+        };
+        if code == CKR_OK { Ok(()) } else { Err(Refusal { call: stringify!($name), code }) }
+    }};
+}
+
+fn attribute<T: ?Sized>(kind: CK_ATTRIBUTE_TYPE, value: &T) -> CK_ATTRIBUTE {
+    let (place, length) = (from_ref(value).cast_mut().cast(), size_of_val(value) as CK_ULONG);
+    CK_ATTRIBUTE { type_: kind, pValue: place, ulValueLen: length }
+}
+
+/// A text of fixed length, filled with spaces.
+fn text(padded: &[u8]) -> String {
+    String::from_utf8_lossy(padded).trim_end_matches([' ', '\0']).into()
+}
+
+impl Module {
+    pub fn load(path: &Path) -> Result<Module, Failure> {
+        let said = path.display();
+        let next = "name the other token's PKCS#11 library, such as /usr/lib/softhsm/libsofthsm2.so.";
+        // The linker looks for a name without a folder in the system's folders only.
+        let place = real_path(path).unwrap_or_else(|_| path.into());
+        // SAFETY: what a library does when it is loaded is its own affair; whoever named it wants it here.
+        let library = unsafe { Pkcs11::new(&place) }
+            .map_err(|e| Failure::new(format!("{said} cannot be loaded.")).because(e).next(next))?;
+        let mut list = null_mut();
+        if let Ok(function) = &library.C_GetFunctionList {
+            // SAFETY: the function has this type in every PKCS#11 library.
+            unsafe { function(&mut list) };
+        }
+        // SAFETY: NULL, or the library's table, which lives as long as the library.
+        let functions = unsafe { list.as_ref() }.copied();
+        let functions =
+            functions.ok_or_else(|| Failure::new(format!("{said} is no PKCS#11 library.")).next(next))?;
+        let module = Module { functions, _library: library };
+        call!(module, C_Initialize(null_mut())).map_err(|refusal| {
+            Failure::from(refusal).next(
+                "see that it finds its configuration (SoftHSM2: SOFTHSM2_CONF), and that you may read it.",
+            )
+        })?;
+        Ok(module)
+    }
+
+    pub fn manufacturer(&self) -> Answer<String> {
+        let mut info = CK_INFO::default();
+        call!(self, C_GetInfo(&mut info))?;
+        Ok(text(&info.manufacturerID))
+    }
+
+    /// Slots and labels of the initialised tokens.
+    pub fn tokens(&self) -> Answer<Vec<(CK_SLOT_ID, String)>> {
+        let mut count = 0;
+        call!(self, C_GetSlotList(CK_TRUE, null_mut(), &mut count))?;
+        let mut slots = vec![0; count as usize];
+        call!(self, C_GetSlotList(CK_TRUE, slots.as_mut_ptr(), &mut count))?;
+        slots.truncate(count as usize);
+        let token = |slot| {
+            let mut info = CK_TOKEN_INFO::default();
+            // A token that cannot be read does not stop the import from others.
+            call!(self, C_GetTokenInfo(slot, &mut info)).ok()?;
+            (info.flags & CKF_TOKEN_INITIALIZED != 0).then(|| (slot, text(&info.label)))
+        };
+        Ok(slots.into_iter().filter_map(token).collect())
+    }
+
+    /// Opens a read-only session and logs in the user.
+    pub fn log_in(&self, slot: CK_SLOT_ID, pin: &Secret) -> Answer<Session<'_>> {
+        let mut handle = 0;
+        call!(self, C_OpenSession(slot, CKF_SERIAL_SESSION, null_mut(), None, &mut handle))?;
+        call!(self, C_Login(handle, CKU_USER, pin.as_ptr().cast_mut(), pin.len() as CK_ULONG))?;
+        Ok(Session { module: self, slot, handle })
+    }
+}
+
+impl Drop for Module {
+    fn drop(&mut self) {
+        let _ = call!(self, C_Finalize(null_mut()));
+    }
+}
+
+pub struct Session<'a> {
+    module: &'a Module,
+    slot: CK_SLOT_ID,
+    handle: CK_SESSION_HANDLE,
+}
+
+impl Session<'_> {
+    /// The token's objects of a class.
+    pub fn find(&self, class: CK_OBJECT_CLASS) -> Answer<Vec<CK_OBJECT_HANDLE>> {
+        let mut template = [attribute(CKA_CLASS, &class), attribute(CKA_TOKEN, &CK_TRUE)];
+        let length = template.len() as CK_ULONG;
+        call!(self.module, C_FindObjectsInit(self.handle, template.as_mut_ptr(), length))?;
+        let (mut found, mut some, mut count) = (Vec::new(), [0; 64], 1);
+        while count > 0 {
+            let room = some.len() as CK_ULONG;
+            call!(self.module, C_FindObjects(self.handle, some.as_mut_ptr(), room, &mut count))?;
+            found.extend(&some[..count as usize]);
+        }
+        call!(self.module, C_FindObjectsFinal(self.handle))?;
+        Ok(found)
+    }
+
+    /// `None` if the object has no such attribute, or does not reveal it.
+    pub fn attribute(&self, object: CK_OBJECT_HANDLE, kind: CK_ATTRIBUTE_TYPE) -> Answer<Option<Secret>> {
+        let mut wanted = CK_ATTRIBUTE { type_: kind, pValue: null_mut(), ulValueLen: 0 };
+        match call!(self.module, C_GetAttributeValue(self.handle, object, &mut wanted, 1)) {
+            Err(Refusal { code: CKR_ATTRIBUTE_SENSITIVE | CKR_ATTRIBUTE_TYPE_INVALID, .. }) => {
+                return Ok(None);
+            }
+            answer => answer?,
+        }
+        if wanted.ulValueLen == CK_UNAVAILABLE_INFORMATION {
+            return Ok(None);
+        }
+        let mut value = Secret::zeroed(wanted.ulValueLen as usize);
+        wanted.pValue = value.as_mut_ptr().cast();
+        call!(self.module, C_GetAttributeValue(self.handle, object, &mut wanted, 1))?;
+        value.truncate(wanted.ulValueLen as usize);
+        Ok(Some(value))
+    }
+
+    /// AES key wrap with padding (RFC 5649), under the number that the library knows.
+    fn key_wrap(&self) -> Answer<CK_MECHANISM> {
+        let wraps = |mechanism: &CK_MECHANISM_TYPE| {
+            let mut info = CK_MECHANISM_INFO::default();
+            let known = call!(self.module, C_GetMechanismInfo(self.slot, *mechanism, &mut info));
+            known.is_ok() && info.flags & CKF_WRAP != 0
+        };
+        let found = [CKM_AES_KEY_WRAP_KWP, CKM_AES_KEY_WRAP_PAD].into_iter().find(wraps);
+        let mechanism = found.ok_or(Refusal {
+            call: "C_GetMechanismInfo of CKM_AES_KEY_WRAP_PAD",
+            code: CKR_MECHANISM_INVALID,
+        })?;
+        Ok(CK_MECHANISM { mechanism, pParameter: null_mut(), ulParameterLen: 0 })
+    }
+
+    /// Wraps a key under an AES key, which is a session object that is destroyed afterwards.
+    pub fn wrap(&self, key: CK_OBJECT_HANDLE, under: &Secret) -> Answer<Vec<u8>> {
+        let mut mechanism = self.key_wrap()?;
+        let mut template = [
+            attribute(CKA_CLASS, &CKO_SECRET_KEY),
+            attribute(CKA_KEY_TYPE, &CKK_AES),
+            attribute(CKA_TOKEN, &CK_FALSE),
+            attribute(CKA_WRAP, &CK_TRUE),
+            attribute(CKA_VALUE, &under[..]),
+        ];
+        let (mut wrapping, length) = (0, template.len() as CK_ULONG);
+        call!(self.module, C_CreateObject(self.handle, template.as_mut_ptr(), length, &mut wrapping))?;
+        let mut wrap = |place: *mut CK_BYTE, length: &mut CK_ULONG| {
+            call!(self.module, C_WrapKey(self.handle, &mut mechanism, wrapping, key, place, length))
+        };
+        let mut length = 0;
+        let wrapped = wrap(null_mut(), &mut length).and_then(|()| {
+            let mut wrapped = vec![0; length as usize];
+            wrap(wrapped.as_mut_ptr(), &mut length)?;
+            wrapped.truncate(length as usize);
+            Ok(wrapped)
+        });
+        call!(self.module, C_DestroyObject(self.handle, wrapping))?;
+        wrapped
+    }
+}

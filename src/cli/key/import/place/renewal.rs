@@ -1,0 +1,311 @@
+//! What an imported certificate means for the other certificates of its key, and for a rotation of that key.
+//!
+//! A certificate for the same key and subject is a renewal, and replaces the old one. One that is expired or not yet
+//! valid replaces no valid one. It is stored under a label of its own, so that programs that search by label, and Java's
+//! alias, stay with the valid one. Importing it again when it is valid puts it into service.
+
+use super::{label_of, stored};
+use crate::key::describe::Seen;
+use crate::key::find::text;
+use crate::key::state;
+use crate::output::{Failure, moment};
+use cryptoki_sys::*;
+use std::time::SystemTime;
+use strongroom_base::error::Error;
+use strongroom_client::admin::Session;
+use strongroom_model::object::Value;
+use strongroom_model::object::attribute::CKA_STRONGROOM_RETIRED;
+use strongroom_model::object::certificate::{Period, is_ca, without_period_suffix};
+use strongroom_model::token::Handle;
+use x509_parser::certificate::X509Certificate;
+use x509_parser::parse_x509_certificate;
+
+const IMPORT_AGAIN: &str = " Import it again when it is valid.";
+
+/// A rotation whose pending version is the certificate's key.
+struct Rotation {
+    active: Handle,
+    pending: Handle,
+}
+
+/// A rotation that an import finished.
+#[derive(serde::Serialize)]
+pub struct FinishedRotation {
+    key: String,
+    old: String,
+    /// The last day on which the old version signs, as YYYY-MM-DD in UTC.
+    old_until: String,
+}
+
+/// The plan for one certificate. It is made before anything is stored, and carried out afterwards.
+pub struct Renewal {
+    period: Period,
+    /// The beginning and the end of the certificate's validity, as RFC 3339.
+    pub dates: [String; 2],
+    /// The certificate itself, if the token has it already.
+    present: Option<Handle>,
+    /// The certificates that it replaces.
+    replaced: Vec<Handle>,
+    /// The other certificates of its key, which stay.
+    kept: Vec<Handle>,
+    /// The label of a certificate with the same key and subject, without the suffix of one that is not valid.
+    pub inherited_label: Option<String>,
+    /// A valid certificate with the same key and subject is imported with it.
+    has_valid_in_file: bool,
+    rotation: Option<Rotation>,
+    /// The label under which it is stored.
+    label: String,
+}
+
+impl Renewal {
+    /// `file`: all certificates that are imported with this one. `beside`: nothing is to be replaced.
+    pub fn plan(
+        session: &Session,
+        (der, new): (&[u8], &X509Certificate<'_>),
+        file: &[&[u8]],
+        beside: bool,
+    ) -> Result<Renewal, Failure> {
+        let validity = new.validity();
+        let of_key = [(CKA_PUBLIC_KEY_INFO, Value::Bytes(new.public_key().raw.to_vec()))];
+        let mut plan = Renewal {
+            period: period_of(der),
+            dates: [validity.not_before, validity.not_after]
+                .map(|time| moment(time.timestamp().try_into().unwrap_or_default())),
+            present: None,
+            replaced: Vec::new(),
+            kept: Vec::new(),
+            inherited_label: None,
+            has_valid_in_file: file.iter().any(|other| is_valid_for(other, new)),
+            rotation: rotation_of(session, new)?,
+            label: String::new(),
+        };
+        let mut labels = Vec::new();
+        for found in stored(session, CKO_CERTIFICATE, &of_key)? {
+            let value = Seen { session, key: found }.bytes(CKA_VALUE);
+            if value == der {
+                plan.present = Some(found);
+                continue;
+            }
+            let old = parse_x509_certificate(&value).ok().map(|(_, old)| old);
+            let old = old.filter(|old| !beside && is_same_identity((&value, old), new));
+            let is_replaced = old.as_ref().is_some_and(|old| {
+                let ends_earlier = old.validity().not_after < validity.not_after;
+                match (plan.period, period_of(&value)) {
+                    (Period::Valid, Period::Valid) => ends_earlier || !file.contains(&&value[..]),
+                    (_, Period::Expired) => ends_earlier,
+                    _ => false,
+                }
+            });
+            labels.extend(old.map(|_| label_of(session, found)));
+            if is_replaced { &mut plan.replaced } else { &mut plan.kept }.push(found);
+        }
+        plan.inherited_label = labels.first().map(|label| without_period_suffix(label).to_owned());
+        if plan.present.is_some() && !plan.is_set_aside(session) {
+            plan.replaced.clear();
+        }
+        plan.check_service(session)?;
+        Ok(plan)
+    }
+
+    /// Whether the certificate was stored before it became valid, and is valid now.
+    fn is_set_aside(&self, session: &Session) -> bool {
+        let has_suffix = |present| label_of(session, present).ends_with(Period::NotYetValid.label_suffix());
+        self.period == Period::Valid && self.present.is_some_and(has_suffix)
+    }
+
+    /// An older service finishes a rotation with any certificate, and that cannot be undone.
+    fn check_service(&self, session: &Session) -> Result<(), Failure> {
+        if self.period == Period::Valid || self.rotation.is_none() || self.present.is_some() {
+            return Ok(());
+        }
+        match session.checks_certificate_dates() {
+            Err(Error::FunctionNotSupported) => Err(Failure::new(format!(
+                "The certificate {}, but this service would finish its key's rotation; nothing was imported.",
+                self.why_invalid()
+            ))
+            .next("import a certificate that is valid today, or update the service.")),
+            answer => Ok(answer?),
+        }
+    }
+
+    fn why_invalid(&self) -> String {
+        match self.period {
+            Period::NotYetValid => format!("is not valid before {}", self.dates[0]),
+            _ => format!("expired at {}", self.dates[1]),
+        }
+    }
+
+    /// Decides the label: the wanted one, unless programs would then find this certificate in place of a valid one.
+    pub fn choose_label(&mut self, session: &Session, wanted: String) -> String {
+        let is_valid_namesake = |other: &Handle| {
+            label_of(session, *other) == wanted
+                && period_of(&Seen { session, key: *other }.bytes(CKA_VALUE)) == Period::Valid
+        };
+        let pending_label = self.rotation.as_ref().map(|rotation| label_of(session, rotation.pending));
+        self.label = match pending_label.filter(|label| !label.is_empty()) {
+            _ if self.period == Period::Valid => wanted,
+            Some(label) => label + self.period.label_suffix(),
+            None if self.rotation.is_some()
+                || self.has_valid_in_file
+                || self.kept.iter().any(is_valid_namesake) =>
+            {
+                wanted + self.period.label_suffix()
+            }
+            None => wanted,
+        };
+        self.label.clone()
+    }
+
+    /// Whether the token has the certificate already, and importing it again puts it into service.
+    pub fn activates_stored(&self, session: &Session) -> bool {
+        let finishes = self.present.is_some() && self.period == Period::Valid && self.rotation.is_some();
+        finishes || self.is_set_aside(session)
+    }
+
+    /// Carries the plan out once the certificate is stored, and adds to `notes` what people need to know.
+    pub fn apply(
+        &self,
+        session: &Session,
+        notes: &mut Vec<String>,
+    ) -> Result<Option<FinishedRotation>, Failure> {
+        let mut label = self.label.clone();
+        if let Some(present) = self.present {
+            if !self.activates_stored(session) {
+                return Ok(None);
+            }
+            // Finishing the rotation gives the certificate its label. That also works for one of another user.
+            match &self.rotation {
+                Some(rotation) if !is_retired(session, rotation.active)? => {
+                    session.finish_rotation(rotation.active)?;
+                }
+                Some(_) => {}
+                None => {
+                    let own = label_of(session, present);
+                    label = self.inherited_label.as_deref().unwrap_or(without_period_suffix(&own)).to_owned();
+                    session.modify(present, [text(CKA_LABEL, &label)])?;
+                    notes.push(format!("The stored certificate {own} is valid now, and is called {label}."));
+                }
+            }
+        }
+        if let Some(first) = self.replaced.first() {
+            let label = label_of(session, *first);
+            notes.push(match session.destroy(&*self.replaced) {
+                Ok(()) => format!("It replaces the certificate {label} (--beside keeps both)."),
+                Err(_) => {
+                    format!("The old certificate {label} stays: its importer or an officer can delete it.")
+                }
+            });
+        }
+        if self.period == Period::Valid && self.rotation.is_none() {
+            self.relabel_invalid(session, &label, notes);
+        }
+        if self.period != Period::Valid {
+            notes.push(self.invalid_note());
+        } else if let Some(other) = self.kept.iter().find(|other| is_in_service(session, **other)) {
+            notes.push(format!(
+                "Its key has another certificate, too, so Java may show the key under another alias. `strongroom \
+                 certificate delete {}` deletes that one.",
+                state::text(session, *other, CKA_UNIQUE_ID)?
+            ));
+        }
+        self.finished_rotation(session, notes)
+    }
+
+    /// Appends a suffix to the labels of the key's invalid certificates that have `label`, which is the valid one's now.
+    fn relabel_invalid(&self, session: &Session, label: &str, notes: &mut Vec<String>) {
+        for &other in self.kept.iter().filter(|other| label_of(session, **other) == label) {
+            let period = period_of(&Seen { session, key: other }.bytes(CKA_VALUE));
+            let state = match period {
+                Period::Valid => continue,
+                Period::NotYetValid => "is not yet valid",
+                Period::Expired => "has expired",
+            };
+            let renamed = format!("{label}{}", period.label_suffix());
+            // Another user's certificate cannot be changed; `apply` then warns that the key has two.
+            if session.modify(other, [text(CKA_LABEL, &renamed)]).is_ok() {
+                let advice = if period == Period::NotYetValid { IMPORT_AGAIN } else { "" };
+                notes.push(format!("The key's certificate that {state} is called {renamed} now.{advice}"));
+            }
+        }
+    }
+
+    fn invalid_note(&self) -> String {
+        let has_other = self.has_valid_in_file || !self.kept.is_empty();
+        let mut note = format!("The certificate {} {}.", self.label, self.why_invalid());
+        if self.rotation.is_some() {
+            note += " It is stored, but does not finish the rotation: the old key stays active.";
+        } else if has_other {
+            note += " It is stored beside the key's other certificate, and does not replace it.";
+        }
+        if self.period == Period::NotYetValid && (self.rotation.is_some() || has_other) {
+            note += IMPORT_AGAIN;
+        }
+        note
+    }
+
+    fn finished_rotation(
+        &self,
+        session: &Session,
+        notes: &mut Vec<String>,
+    ) -> Result<Option<FinishedRotation>, Failure> {
+        let Some(Rotation { active, pending }) = self.rotation else { return Ok(None) };
+        if !is_retired(session, active)? {
+            return Ok(None);
+        }
+        let name = |key| crate::key::list::described(session, key).map(|row| row.label);
+        let (key, old) = (name(pending)?, name(active)?);
+        let old_until = match state::read(session, active, CKA_END_DATE)? {
+            Value::Date(Some(day)) => state::shown(&day),
+            _ => state::shown(&state::day(0)),
+        };
+        notes.push(format!(
+            "This finished the rotation: {key} is the new version now. The last day of the old key, {old}, is \
+             {old_until} (UTC): restart the programs that still use it."
+        ));
+        Ok(Some(FinishedRotation { key, old, old_until }))
+    }
+}
+
+/// A certificate whose dates cannot be read counts as valid, as it does in the token.
+fn period_of(der: &[u8]) -> Period {
+    Period::of(der, SystemTime::now()).unwrap_or(Period::Valid)
+}
+
+/// Whether two certificates of one key have the same subject. A CA's certificates from different issuers are
+/// cross-certificates, or a root that others trust, so neither renews the other.
+fn is_same_identity((old_der, old): (&[u8], &X509Certificate<'_>), new: &X509Certificate<'_>) -> bool {
+    // As text: programs encode the same name in different ways.
+    old.subject().to_string() == new.subject().to_string()
+        && (!is_ca(old_der) || old.issuer().to_string() == new.issuer().to_string())
+}
+
+/// Whether `der` is a valid certificate with the key and the identity of `new`.
+fn is_valid_for(der: &[u8], new: &X509Certificate<'_>) -> bool {
+    let Ok((_, other)) = parse_x509_certificate(der) else { return false };
+    other.public_key().raw == new.public_key().raw
+        && period_of(der) == Period::Valid
+        && is_same_identity((der, &other), new)
+}
+
+/// Whether a certificate has a label by which programs look for it.
+fn is_in_service(session: &Session, certificate: Handle) -> bool {
+    let label = label_of(session, certificate);
+    without_period_suffix(&label) == label
+}
+
+fn is_retired(session: &Session, key: Handle) -> Result<bool, Failure> {
+    Ok(state::read(session, key, CKA_STRONGROOM_RETIRED)? == Value::Bool(true))
+}
+
+/// The user's own rotation that waits for this certificate.
+fn rotation_of(session: &Session, certificate: &X509Certificate<'_>) -> Result<Option<Rotation>, Failure> {
+    let info = certificate.public_key().raw;
+    let unindexed = || (CKA_PUBLIC_KEY_INFO, Value::Bytes(info.to_vec()));
+    let term = super::public_key(info).map_or_else(|_| unindexed(), |half| half.term);
+    for pending in stored(session, CKO_PRIVATE_KEY, &[term])? {
+        if let Some(active) = session.predecessor(pending)? {
+            return Ok(Some(Rotation { active, pending }));
+        }
+    }
+    Ok(None)
+}

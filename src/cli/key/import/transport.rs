@@ -1,0 +1,52 @@
+//! The transport key of `key import wrapped`: whether it may be used, and its deletion afterwards.
+
+use crate::key::attributes;
+use crate::key::find::find_one;
+use crate::key::state::day;
+use crate::output::Failure;
+use cryptoki_sys::*;
+use strongroom_client::admin::Session;
+use strongroom_model::object::Value;
+use strongroom_model::token::Handle;
+
+/// The private half of a transport key. Refuses one whose last day has passed.
+pub fn usable(session: &Session, name: &str) -> Result<Handle, Failure> {
+    let key = find_one(session, name, &[CKO_PRIVATE_KEY])?;
+    let values = session.attributes(key, [CKA_END_DATE])?;
+    match values.first() {
+        Some(Ok(Value::Date(Some(last)))) if *last < day(0) => {
+            let last = attributes::shown(&Value::Date(Some(*last)));
+            Err(Failure::new(format!("{name} ended on {last}; nothing was imported.")).next(
+                "`strongroom key transport create` makes another one, with which the key is wrapped anew.",
+            ))
+        }
+        _ => Ok(key),
+    }
+}
+
+/// Checks that --delete-transport would delete a transport key and no other. A key from `key transport create` can
+/// only unwrap, and has a last day.
+pub fn must_be_one(session: &Session, key: Handle, name: &str) -> Result<(), Failure> {
+    let kinds = [CKA_UNWRAP, CKA_END_DATE, CKA_DECRYPT, CKA_SIGN, CKA_SIGN_RECOVER, CKA_DERIVE];
+    let values = session.attributes(key, kinds)?;
+    let has = |at: usize| values.get(at) == Some(&Ok(Value::Bool(true)));
+    let ends = matches!(values.get(1), Some(Ok(Value::Date(Some(_)))));
+    match has(0) && ends && !(2..kinds.len()).any(has) {
+        true => Ok(()),
+        false => Err(Failure::new(format!(
+            "{name} is no transport key: it does more than unwrap, or has no last day; nothing was imported."
+        ))
+        .next("leave out --delete-transport; `strongroom key delete` deletes other keys.")),
+    }
+}
+
+/// Deletes both halves of a transport key after its use.
+pub fn delete(session: &Session, private: Handle) -> Result<(), Failure> {
+    let mut halves = session.public_halves(private)?;
+    halves.push(private);
+    session.destroy(halves).map_err(|error| {
+        Failure::from(error).next(
+            "the key is imported; delete its transport key yourself: `strongroom key delete NAME --with-public`.",
+        )
+    })
+}

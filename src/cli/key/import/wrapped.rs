@@ -1,0 +1,117 @@
+//! Imports a wrapped key, for `key unwrap` and `key import wrapped`.
+
+use super::place::{Placing, final_place};
+use crate::key::find::{tell_namesakes, text};
+use crate::key::generate::template;
+use crate::key::method::{Hashes, Method, not_allowed};
+use crate::output::{Answer, Failure, Outcome};
+use cryptoki_sys::*;
+use serde_json::json;
+use strongroom_base::error::Error;
+use strongroom_base::format::hex;
+use strongroom_client::admin::Session;
+use strongroom_model::object::{Template, Value};
+use strongroom_model::token::Handle;
+
+/// What a wrapped key is, as CloudHSM's command calls it.
+#[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum KeyTypeClass {
+    Aes,
+    GenericSecret,
+    RsaPrivate,
+    EcPrivate,
+    Ed25519Private,
+}
+
+impl KeyTypeClass {
+    /// Class and key type.
+    fn terms(self) -> [(u64, Value); 2] {
+        let (class, key_type) = match self {
+            KeyTypeClass::Aes => (CKO_SECRET_KEY, CKK_AES),
+            KeyTypeClass::GenericSecret => (CKO_SECRET_KEY, CKK_GENERIC_SECRET),
+            KeyTypeClass::RsaPrivate => (CKO_PRIVATE_KEY, CKK_RSA),
+            KeyTypeClass::EcPrivate => (CKO_PRIVATE_KEY, CKK_EC),
+            KeyTypeClass::Ed25519Private => (CKO_PRIVATE_KEY, CKK_EC_EDWARDS),
+        };
+        [(CKA_CLASS, Value::Ulong(class)), (CKA_KEY_TYPE, Value::Ulong(key_type))]
+    }
+}
+
+/// A wrapped key to import into the token.
+pub struct Wrapped<'a> {
+    pub method: Method,
+    pub kind: KeyTypeClass,
+    pub hashes: &'a Hashes,
+    pub unwrapping: Handle,
+    /// The name by which the user called the unwrapping key.
+    pub name: &'a str,
+    pub blob: &'a [u8],
+    pub placing: &'a Placing,
+}
+
+fn refused(error: Error) -> Failure {
+    match error {
+        Error::WrappedKeyInvalid | Error::WrappedKeyLenRange => {
+            Failure::new("This key does not open it, or not to a key of that kind; nothing was imported.")
+                .because("another key wrapped it, with another hash, or it was changed or cut; or a private key in it is not PKCS#8")
+                .next("check the transport key, --hash, --mgf and --key-type-class; `openssl pkcs8 -topk8 -nocrypt -outform DER` writes PKCS#8.")
+        }
+        other => other.into(),
+    }
+}
+
+impl Wrapped<'_> {
+    /// Unwraps the key, unless one of `absent` is in the token.
+    fn open(
+        &self,
+        session: &Session,
+        template: Template,
+        absent: &[Template],
+    ) -> Result<Option<Handle>, Failure> {
+        let params = self.method.params(self.hashes.hash, self.hashes.mgf);
+        let key =
+            session.unwrap_key(self.method.row()?, params, self.unwrapping, self.blob, template, absent);
+        key.map_err(|error| match error {
+            Error::KeyFunctionNotPermitted => not_allowed(error, self.name, "", "unwrap"),
+            other => refused(other),
+        })
+    }
+
+    fn template(&self, base: Vec<(u64, Value)>) -> Template {
+        let mut template = template(base, &self.placing.attributes, &self.placing.share_with);
+        template.extend(self.kind.terms());
+        template
+    }
+
+    /// Unwraps the key into the token's file. It is unwrapped twice: first as a session object, to find out what it
+    /// is, because its CKA_ID follows from that.
+    pub fn import(&self, session: &Session, label: &str) -> Outcome {
+        let seen = self.open(session, self.kind.terms().to_vec(), &[])?.ok_or(Error::GeneralError)?;
+        let found = final_place(session, self.placing, seen, label);
+        session.destroy([seen])?;
+        let found = found?;
+        let mut base = vec![text(CKA_LABEL, &found.label)];
+        base.extend(found.id.clone().map(|id| (CKA_ID, Value::Bytes(id))));
+        let outcome = match found.present {
+            true => "is there already",
+            false => {
+                // Another import may have brought the same key meanwhile. Then it is there already.
+                if self.open(session, self.template(base), &found.absent)?.is_none() {
+                    return self.import(session, label);
+                }
+                "is imported"
+            }
+        };
+        if let Some(public) = found.public {
+            session.create([public], [])?;
+        }
+        if !found.present {
+            tell_namesakes(session, &found.label)?;
+        }
+        let id = hex(&found.id.unwrap_or_default());
+        Ok(Answer::done(
+            format!("{} {outcome} ({}).", found.label, found.said),
+            json!({ "label": found.label, "key_id": id, "imported": !found.present, "kind": found.said }),
+        ))
+    }
+}

@@ -1,0 +1,100 @@
+//! What a key is to the user's key stores for AWS KMS, which a rotation has to know. `kms/store.rs` makes their objects.
+
+use super::find::text;
+use super::state;
+use crate::output::Failure;
+use cryptoki_sys::*;
+use serde::{Deserialize, Serialize};
+use strongroom_base::error::Error;
+use strongroom_client::admin::Session;
+use strongroom_model::object::attribute::{
+    CKA_STRONGROOM_GIVEN_BY, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_SERIES,
+};
+use strongroom_model::object::{Template, Value};
+use strongroom_model::token::Handle;
+
+/// CKA_APPLICATION of a store.
+pub const STORE: &str = strongroom_model::token::KMS_STORE;
+/// CKA_APPLICATION of an entry in a store's list of keys.
+pub const KEY: &str = "AWS KMS key";
+
+/// What a store's data object says.
+#[derive(Clone, Debug, Deserialize, PartialEq, Eq, Serialize)]
+pub struct Settings {
+    pub prefix: String,
+    pub region: String,
+    #[serde(default)]
+    pub opens_sample_proxy: bool,
+    /// The access key ids that are valid, newest first.
+    pub credentials: Vec<String>,
+}
+
+impl Settings {
+    /// The path that KMS gets.
+    pub fn uri_path(&self) -> String {
+        format!("/{}/kms/xks/v1", self.prefix)
+    }
+}
+
+pub fn label_of_credentials(store: &str, access_key_id: &str) -> String {
+    format!("AWS KMS {store} {access_key_id}")
+}
+
+/// Refuses a key by which KMS signs its requests: only `rotate-credentials` tells KMS of the new one.
+pub fn must_not_be_credentials(session: &Session, key: Handle) -> Result<(), Failure> {
+    match store_of_credentials(session, key)? {
+        None => Ok(()),
+        Some(store) => Err(Failure::new(format!(
+            "With this key AWS KMS signs its requests to the key store {store}; nothing was changed."
+        ))
+        .next(format!("`strongroom kms rotate-credentials {store}` makes new credentials."))),
+    }
+}
+
+/// The key store whose valid credentials this key is. Only KMS knows them besides, so nothing else may change them.
+fn store_of_credentials(session: &Session, key: Handle) -> Result<Option<String>, Failure> {
+    let label = state::text(session, key, CKA_LABEL)?;
+    let parts = label.strip_prefix("AWS KMS ").and_then(|parts| parts.rsplit_once(' '));
+    let Some((store, access_key_id)) = parts else { return Ok(None) };
+    let wanted =
+        vec![(CKA_CLASS, Value::Ulong(CKO_DATA)), text(CKA_APPLICATION, STORE), text(CKA_LABEL, store)];
+    for object in own(session, wanted)? {
+        let settings = serde_json::from_str(&state::text(session, object, CKA_VALUE)?);
+        if settings.is_ok_and(|settings: Settings| settings.credentials.iter().any(|id| id == access_key_id))
+        {
+            return Ok(Some(store.to_owned()));
+        }
+    }
+    Ok(None)
+}
+
+/// Whether AWS KMS uses a key: it is in the list of one of the user's key stores.
+pub fn lists(session: &Session, key: Handle) -> Result<bool, Failure> {
+    let series = state::text(session, key, CKA_STRONGROOM_SERIES)?;
+    let first = if series.is_empty() { state::text(session, key, CKA_UNIQUE_ID)? } else { series };
+    let entry =
+        vec![(CKA_CLASS, Value::Ulong(CKO_DATA)), text(CKA_APPLICATION, KEY), text(CKA_VALUE, &first)];
+    Ok(!own(session, entry)?.is_empty())
+}
+
+/// The matching objects that the user made. Anybody can show, share or give others that look the same.
+fn own(session: &Session, template: Template) -> Result<Vec<Handle>, Failure> {
+    let mut own = Vec::new();
+    for object in session.find(template)? {
+        let is_own = match session.is_own(object) {
+            Err(Error::FunctionNotSupported) => seems_own(session, object)?,
+            answer => answer?,
+        };
+        own.extend(is_own.then_some(object));
+    }
+    Ok(own)
+}
+
+/// What the attributes say, for an older service. One that records no giver takes a gift for the user's own.
+fn seems_own(session: &Session, object: Handle) -> Result<bool, Failure> {
+    let user = session.logged_in()?.map(|user| user.name);
+    let giver = state::text(session, object, CKA_STRONGROOM_GIVEN_BY).unwrap_or_default();
+    Ok(state::read(session, object, CKA_PRIVATE)? == Value::Bool(true)
+        && Some(state::text(session, object, CKA_STRONGROOM_OWNER)?) == user
+        && giver.is_empty())
+}

@@ -1,0 +1,299 @@
+//! The life of a key: its versions and dates, and how it is suspended, resumed and deleted.
+
+use super::attributes;
+use super::find::{find_one, the_one};
+use super::names::argument;
+use super::refusal::refused_to;
+use super::rotate::Rotate;
+use super::state::{IN_USE, PENDING, read, shown, state, text};
+use super::versions::{Meant, Only};
+use crate::ask;
+use crate::output::{Answer, Failure, Outcome};
+use cryptoki_sys::*;
+use serde::Serialize;
+use serde_json::json;
+use strongroom_base::error::{Error, printable};
+use strongroom_client::admin::Session;
+use strongroom_model::object::attribute::{
+    AttributeType, CKA_STRONGROOM_MADE_AT, CKA_STRONGROOM_RETIRED, CKA_STRONGROOM_SUSPENDED,
+    CKA_STRONGROOM_VERSION,
+};
+use strongroom_model::object::{Value, validity};
+use strongroom_model::token::Handle;
+
+#[derive(clap::Subcommand)]
+pub enum Command {
+    /// Make a new version of a key of yours.
+    ///
+    /// The new one, LABEL.next, is for the same users, and is pending: programs still use the old one. For a secret key
+    /// that has a pending version already, the command fails.
+    ///
+    /// The new one becomes active, and gets the key's label and CKA_ID, when you import a certificate for it or use
+    /// --finish. The old one is LABEL.v1 from then on. It works until the end of the next day, and then only
+    /// verifies, decrypts, unwraps and derives. For a key pair without a certificate in the token you are asked at a
+    /// terminal whether anybody knows it.
+    Rotate(Rotate),
+    /// List the versions of a key.
+    Versions {
+        /// The key's label or its id.
+        key: String,
+    },
+    /// Let nobody use a key of yours for now, not even you, in any of its versions.
+    Suspend {
+        /// The key's label or its id.
+        key: String,
+        #[command(flatten)]
+        only: Only,
+    },
+    /// End the suspension of a key of yours.
+    Resume {
+        /// The key's label or its id.
+        key: String,
+        #[command(flatten)]
+        only: Only,
+    },
+    /// Set the first and the last day (UTC) on which a key of yours may be used, with all its versions.
+    ///
+    /// Before the first day nothing is done with it. After the last one it verifies, decrypts and unwraps.
+    SetValidity {
+        /// The key's label or its id.
+        key: String,
+        /// The first day, as YYYY-MM-DD, or none.
+        #[arg(long, value_name = "DATE", value_parser = date)]
+        from: Option<Date>,
+        /// The last day, as YYYY-MM-DD, or none.
+        #[arg(long, value_name = "DATE", value_parser = date, required_unless_present = "from")]
+        until: Option<Date>,
+        /// Also the public keys of yours that belong to it.
+        #[arg(long)]
+        with_public: bool,
+        #[command(flatten)]
+        only: Only,
+    },
+    /// Delete a key of yours for good, with all its versions, out of the file and out of every process.
+    Delete {
+        /// The key's label or its id.
+        key: String,
+        /// Also the public keys of yours that belong to it; they could still verify.
+        #[arg(long)]
+        with_public: bool,
+        /// Which of the keys of that name [default: private or secret]; public for one without its other half.
+        #[arg(long, value_parser = attributes::class, conflicts_with = "with_public")]
+        class: Option<u64>,
+        /// Do not ask.
+        #[arg(long)]
+        yes: bool,
+        #[command(flatten)]
+        only: Only,
+    },
+}
+
+/// A key's start or end date, or none.
+#[derive(Clone, Copy)]
+pub struct Date(Option<[u8; 8]>);
+
+fn date(text: &str) -> Result<Date, String> {
+    if text == "none" {
+        return Ok(Date(None));
+    }
+    let digits: Vec<u8> = text.bytes().filter(|byte| *byte != b'-').collect();
+    let date = digits.try_into().ok().filter(|date| validity::day(date).is_some());
+    date.map(|date| Date(Some(date))).ok_or_else(|| "a day is YYYY-MM-DD, or none".to_owned())
+}
+
+impl Command {
+    pub fn run(&self, session: &Session) -> Outcome {
+        match self {
+            Command::Rotate(rotate) => rotate.run(session),
+            Command::Versions { key } => versions(session, key),
+            Command::Suspend { key, only } => suspend(session, key, true, *only),
+            Command::Resume { key, only } => suspend(session, key, false, *only),
+            Command::SetValidity { key, from, until, with_public, only } => {
+                let dates = [(CKA_START_DATE, from), (CKA_END_DATE, until)];
+                let dates = dates.into_iter().filter_map(|(kind, date)| Some((kind, (*date)?)));
+                set_validity(session, key, &dates.collect::<Vec<_>>(), *with_public, *only)
+            }
+            Command::Delete { key, class, with_public, yes, only } => {
+                let found = match class {
+                    Some(class) => find_one(session, key, &[*class])?,
+                    None => the_one(session, key)?,
+                };
+                delete(session, key, &only.of(session, found)?, *with_public, *yes)
+            }
+        }
+    }
+}
+
+#[derive(Serialize)]
+struct Version {
+    version: u64,
+    label: String,
+    state: &'static str,
+    /// RFC 3339, UTC.
+    made_at: String,
+    id: String,
+    #[serde(skip)]
+    handle: Handle,
+    #[serde(skip)]
+    is_retired: bool,
+}
+
+impl Version {
+    /// The name by which a command finds this version.
+    fn name(&self) -> &str {
+        if self.label.is_empty() { &self.id } else { &self.label }
+    }
+}
+
+fn versions(session: &Session, key: &str) -> Outcome {
+    let rows = version_rows(session, the_one(session, key)?)?;
+    Ok(Answer::rows("versions", rows))
+}
+
+/// All versions of a key, the first one first.
+fn version_rows(session: &Session, key: Handle) -> Result<Vec<Version>, Failure> {
+    let (mut rows, mut in_place) = (Vec::new(), false);
+    for version in session.versions(key)? {
+        let number = read(session, version, CKA_STRONGROOM_VERSION)?;
+        // An earlier version is still in its place, so this one waits for that.
+        let waits = in_place;
+        let is_retired = read(session, version, CKA_STRONGROOM_RETIRED)? == Value::Bool(true);
+        in_place |= !is_retired;
+        rows.push(Version {
+            handle: version,
+            is_retired,
+            version: if let Value::Ulong(number) = number { number } else { 0 },
+            label: text(session, version, CKA_LABEL)?,
+            state: match state(session, version)? {
+                IN_USE if waits => PENDING,
+                other => other,
+            },
+            made_at: text(session, version, CKA_STRONGROOM_MADE_AT)?,
+            id: text(session, version, CKA_UNIQUE_ID)?,
+        });
+    }
+    Ok(rows)
+}
+
+fn suspend(session: &Session, key: &str, suspended: bool, only: Only) -> Outcome {
+    let found = the_one(session, key)?;
+    let meant = only.of(session, found)?;
+    let change = vec![(CKA_STRONGROOM_SUSPENDED, Value::Bool(suspended))];
+    session.modify(found, change).map_err(|error| refused_to(session, found, error, key))?;
+    let sentence = match suspended {
+        true => {
+            format!("{key} is suspended: nobody uses it until `strongroom key resume {}`.", argument(key))
+        }
+        false => format!("{key} can be used again."),
+    };
+    Ok(meant.with_versions(Answer::done(sentence, json!({ "key": key, "suspended": suspended }))))
+}
+
+/// The public keys of yours that belong to these keys.
+fn public_halves(session: &Session, keys: &[Handle]) -> Result<Vec<Handle>, Failure> {
+    let mut halves = Vec::new();
+    for key in keys {
+        halves.extend(session.public_halves(*key)?);
+    }
+    Ok(halves)
+}
+
+fn set_validity(
+    session: &Session,
+    key: &str,
+    dates: &[(AttributeType, Date)],
+    with_public: bool,
+    only: Only,
+) -> Outcome {
+    let found = the_one(session, key)?;
+    let meant = only.of(session, found)?;
+    let halves = if with_public { public_halves(session, &meant.keys)? } else { Vec::new() };
+    let changes: Vec<_> = dates.iter().map(|(kind, date)| (*kind, Value::Date(date.0))).collect();
+    for one in [found].iter().chain(&halves) {
+        session.modify(*one, changes.clone()).map_err(|error| match error {
+            Error::TemplateInconsistent => {
+                Failure::new("Nothing was changed: the first day comes after the last one.")
+                    .next("give both --from and --until.")
+            }
+            Error::AttributeReadOnly => {
+                Failure::new(format!("Nothing was changed: a newer version took the place of {key}."))
+                    .because("Its last day can only come earlier.")
+            }
+            other => refused_to(session, found, other, key),
+        })?;
+    }
+    let date = |kind| -> Result<String, Failure> {
+        Ok(if let Value::Date(Some(date)) = read(session, found, kind)? {
+            shown(&date)
+        } else {
+            String::new()
+        })
+    };
+    let (from, until) = (date(CKA_START_DATE)?, date(CKA_END_DATE)?);
+    let sentence = match (&*from, &*until) {
+        ("", "") => format!("{key} has no limits of time."),
+        (from, "") => format!("{key} may be used from {from} on."),
+        ("", until) => format!("{key} may be used until {until}."),
+        (from, until) => format!("{key} may be used from {from} until {until}."),
+    };
+    Ok(meant.with_versions(Answer::done(sentence, json!({ "key": key, "from": from, "until": until }))))
+}
+
+/// Asks for a yes at the terminal; scripts give --yes instead.
+fn confirm(what: &str) -> Result<(), Failure> {
+    if !ask::is_somebody_there() {
+        return Err(Failure::new("Nothing was deleted: there is no terminal to ask.").next("give --yes."));
+    }
+    let question = format!("Delete {what} for good? What it encrypted is lost with it. Type yes: ");
+    match &*ask::answer(question) {
+        "yes" => Ok(()),
+        _ => Err(Failure::new("Nothing was deleted.")),
+    }
+}
+
+fn delete(session: &Session, key: &str, meant: &Meant, with_public: bool, yes: bool) -> Outcome {
+    let halves = if with_public { public_halves(session, &meant.keys)? } else { Vec::new() };
+    if !yes {
+        confirm(&meant.named(key))?;
+    }
+    let (destroyed, left): (Vec<_>, Vec<_>) =
+        version_rows(session, meant.keys[0])?.into_iter().partition(|row| meant.keys.contains(&row.handle));
+    let is_public = read(session, meant.keys[0], CKA_CLASS)? == Value::Ulong(CKO_PUBLIC_KEY);
+    let keys = [&meant.keys[..], &halves].concat();
+    session.destroy(&*keys).map_err(|error| refused_to(session, meant.keys[0], error, key))?;
+    let public = match halves.len() {
+        0 => String::new(),
+        1 => ", and its public key".to_owned(),
+        more => format!(", and its {more} public keys"),
+    };
+    let data = json!({ "key": key, "objects": keys.len(), "destroyed": destroyed });
+    let mut answer = meant.with_labels(Answer::done(format!("{key} is deleted{public}."), data));
+    if !left.is_empty() || destroyed.iter().any(|row| row.version > 1 || row.is_retired) {
+        for Version { version, label, id, .. } in &destroyed {
+            answer = answer.and(format!("Destroyed version {version}: {} ({id}).", printable(label)));
+        }
+    }
+    if !left.is_empty() {
+        let names: Vec<_> = left.iter().map(Version::name).collect();
+        answer =
+            answer.and(format!("Its other versions stay as they are: {}.", printable(&names.join(", "))));
+    }
+    Ok(after_active_version(&destroyed, &left).filter(|_| !is_public).into_iter().fold(answer, Answer::and))
+}
+
+/// What becomes of a key whose active version was deleted alone.
+fn after_active_version(destroyed: &[Version], left: &[Version]) -> Option<String> {
+    let deleted = destroyed.iter().find(|row| !row.is_retired)?;
+    match left.iter().find(|row| !row.is_retired) {
+        Some(active) if active.version <= deleted.version => None,
+        Some(pending) => Some(format!(
+            "The pending version is active now, but keeps its label {} and its CKA_ID. Deleting it without \
+             --only deletes all versions.",
+            printable(pending.name())
+        )),
+        None => Some(format!(
+            "The key has no active version now. `strongroom key rotate {}` creates one.",
+            argument(left.last()?.name())
+        )),
+    }
+}

@@ -1,0 +1,253 @@
+//! `key list`, and the row by which other commands describe a key.
+
+use super::find::{CLASSES, id_as_name};
+use super::state::{IN_USE, PENDING, STATE, day, state_of};
+use super::{algorithm, attributes, names};
+use crate::mechanism::key_types;
+use crate::output::{self, Answer, Failure, Outcome};
+use cryptoki_sys::*;
+use serde::Serialize;
+use std::collections::HashMap;
+use strongroom_base::error::Error;
+use strongroom_base::format::hex;
+use strongroom_client::admin::Session;
+use strongroom_model::object::Value;
+use strongroom_model::object::attribute::{
+    AttributeType, CKA_STRONGROOM_GIVEN_BY, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_RETIRED,
+    CKA_STRONGROOM_SERIES, CKA_STRONGROOM_SHARED_WITH, CKA_STRONGROOM_VERSION,
+};
+use strongroom_model::token::{Answers, Handle};
+
+#[derive(Clone, Serialize)]
+pub struct Row {
+    pub label: String,
+    pub class: &'static str,
+    pub owner: String,
+    /// Only the owner sees this; empty for others.
+    pub shared_with: Vec<String>,
+    pub id: String,
+    pub state: &'static str,
+    /// Not in `key info`, which says it more exactly.
+    #[serde(rename = "type", skip_serializing_if = "str::is_empty")]
+    pub kind: &'static str,
+    /// Who gave the key to its owner. Not there if nobody gave any of these keys.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub given_by: Option<String>,
+    /// The type with its curve, size or parameter set.
+    pub algorithm: String,
+    /// CKA_ID in hex. Only a terminal shows it in a list; `key info` has its own field for it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub key_id: Option<String>,
+}
+
+/// The attributes that a [`Row`] is made of. The state's attributes begin at [`STATES`], and CKA_ID comes last.
+const DESCRIBED: [AttributeType; 18] = [
+    CKA_LABEL,
+    CKA_CLASS,
+    CKA_STRONGROOM_OWNER,
+    CKA_STRONGROOM_SHARED_WITH,
+    CKA_UNIQUE_ID,
+    STATE[0],
+    STATE[1],
+    STATE[2],
+    STATE[3],
+    CKA_KEY_TYPE,
+    CKA_STRONGROOM_GIVEN_BY,
+    CKA_STRONGROOM_SERIES,
+    CKA_STRONGROOM_VERSION,
+    CKA_EC_PARAMS,
+    CKA_MODULUS,
+    CKA_PARAMETER_SET,
+    CKA_VALUE_LEN,
+    CKA_ID,
+];
+const STATES: usize = 5;
+const KEY_TYPE: usize = STATES + STATE.len();
+const GIVEN_BY: usize = KEY_TYPE + 1;
+
+/// One of the attributes in [`DESCRIBED`].
+fn value(values: &[Result<Value, Error>], kind: AttributeType) -> Option<&Value> {
+    values.get(DESCRIBED.iter().position(|described| *described == kind)?)?.as_ref().ok()
+}
+
+/// The series and the number of a version that is not retired.
+fn live_version(values: &[Result<Value, Error>]) -> Option<(&[u8], u64)> {
+    let Value::Ulong(number) = value(values, CKA_STRONGROOM_VERSION)? else { return None };
+    let series = value(values, CKA_STRONGROOM_SERIES)?.bytes().filter(|series| !series.is_empty());
+    let series = series.or_else(|| value(values, CKA_UNIQUE_ID)?.bytes())?;
+    (value(values, CKA_STRONGROOM_RETIRED) != Some(&Value::Bool(true))).then_some((series, *number))
+}
+
+/// The number of the active version of each series: the lowest one that is not retired.
+#[derive(Default)]
+struct ActiveVersions(HashMap<Vec<u8>, u64>);
+
+impl ActiveVersions {
+    /// For these keys. `is_complete`: all their versions are among them, so nothing has to be looked up.
+    fn of(session: &Session, keys: &[Answers], is_complete: bool) -> Result<ActiveVersions, Failure> {
+        let mut active = ActiveVersions::default();
+        let later_versions =
+            keys.iter().filter_map(|key| live_version(key)).filter(|(_, number)| *number > 1);
+        active.0.extend(later_versions.map(|(series, number)| (series.to_vec(), number)));
+        active.lower(keys);
+        if !is_complete {
+            for series in active.0.keys().cloned().collect::<Vec<_>>() {
+                // A first version from a backup that was made before its rotation is in no series.
+                for kind in [CKA_STRONGROOM_SERIES, CKA_UNIQUE_ID] {
+                    active.lower(
+                        &session.list([(kind, Value::Bytes(series.clone()))], DESCRIBED, usize::MAX)?.0,
+                    );
+                }
+            }
+        }
+        Ok(active)
+    }
+
+    fn lower(&mut self, keys: &[Answers]) {
+        for (series, number) in keys.iter().filter_map(|key| live_version(key)) {
+            if let Some(active) = self.0.get_mut(series) {
+                *active = number.min(*active);
+            }
+        }
+    }
+
+    fn is_pending(&self, values: &[Result<Value, Error>]) -> bool {
+        live_version(values)
+            .is_some_and(|(series, number)| self.0.get(series).is_some_and(|active| *active < number))
+    }
+}
+
+pub fn described(session: &Session, key: Handle) -> Result<Row, Failure> {
+    let values = session.attributes(key, DESCRIBED)?;
+    let mut row = row(&values, day(0), &ActiveVersions::of(session, std::slice::from_ref(&values), false)?);
+    if row.label.is_empty() {
+        row.label = names::of_unlabelled(session, key)?;
+    }
+    Ok(row)
+}
+
+fn row(values: &[Result<Value, Error>], today: [u8; 8], active: &ActiveVersions) -> Row {
+    let text = |at: usize| match values.get(at) {
+        Some(Ok(Value::Bytes(bytes))) => String::from_utf8_lossy(bytes).into_owned(),
+        _ => String::new(),
+    };
+    let class = CLASSES.iter().find(|(_, class)| values.get(1) == Some(&Ok(Value::Ulong(*class))));
+    let kind = match values.get(KEY_TYPE) {
+        Some(Ok(Value::Ulong(number))) => key_types(*number).next().unwrap_or("other"),
+        _ => "other",
+    };
+    Row {
+        label: text(0),
+        class: class.map_or("", |(name, _)| name),
+        kind,
+        algorithm: algorithm::name(|attribute| value(values, attribute)).unwrap_or_else(|| kind.into()),
+        key_id: Some(hex(value(values, CKA_ID).and_then(Value::bytes).unwrap_or_default())),
+        owner: text(2),
+        given_by: Some(text(GIVEN_BY)).filter(|giver| !giver.is_empty()),
+        shared_with: text(3).lines().map(str::to_owned).collect(),
+        id: text(4),
+        state: match state_of(values.get(STATES..).unwrap_or_default(), today) {
+            IN_USE if active.is_pending(values) => PENDING,
+            state => state,
+        },
+    }
+}
+
+/// Gives names to keys without a label, which Java makes, and warns of private keys that Java does not show.
+fn name_unlabelled(session: &Session, rows: &mut [(Row, Vec<u8>)]) -> Result<(), Failure> {
+    if rows.iter().all(|(row, _)| !row.label.is_empty()) {
+        return Ok(());
+    }
+    let is_private = |row: &Row| row.class == CLASSES[0].0;
+    let java_made_some = rows.iter().any(|(row, _)| is_private(row) && row.label.is_empty());
+    let certificates = names::Certificates::of(session)?;
+    let mut hidden = Vec::new();
+    for (row, id) in rows {
+        if row.label.is_empty() {
+            row.label = certificates.name(id);
+        }
+        if java_made_some && is_private(row) && !certificates.has(id) {
+            hidden.push(if row.label.is_empty() { row.id.clone() } else { row.label.clone() });
+        }
+    }
+    if !hidden.is_empty() {
+        hidden.sort();
+        output::notice(format!(
+            "Java does not show {}: it needs a certificate with the key's CKA_ID beside each private key.",
+            hidden.join(", ")
+        ));
+    }
+    Ok(())
+}
+
+/// The most keys that are listed at a terminal, where nobody reads more. A pipe and `--json` get all.
+const PAGE: usize = 10_000;
+
+/// `search` is a part of the label.
+pub fn list(
+    session: &Session,
+    filter: &[attributes::Assignment],
+    search: Option<&str>,
+    is_for_terminal: bool,
+) -> Outcome {
+    let filter = &attributes::resolve_printed(session, filter)?[..];
+    let most = if is_for_terminal && search.is_none() { PAGE } else { usize::MAX };
+    let today = day(0);
+    let (found, more) = session.list(filter, DESCRIBED, most)?;
+    if more > 0 {
+        output::notice(format!(
+            "{most} of {} objects were looked at. `strongroom key list | less` shows all keys, and \
+             `strongroom key list TEXT` those with TEXT in their label.",
+            most + more
+        ));
+    }
+    let id = |values: &[Result<Value, Error>]| match values.last() {
+        Some(Ok(Value::Bytes(id))) => id.clone(),
+        _ => Vec::new(),
+    };
+    let active = ActiveVersions::of(session, &found, filter.is_empty() && more == 0)?;
+    let rows = found.iter().map(|values| (row(values, today, &active), id(values)));
+    let mut rows: Vec<_> = rows.filter(|(row, _)| !row.class.is_empty()).collect();
+    name_unlabelled(session, &mut rows)?;
+    if let Some(search) = search.map(str::to_lowercase) {
+        rows.retain(|(row, _)| row.label.to_lowercase().contains(&search));
+    }
+    if rows.iter().any(|(row, _)| row.given_by.is_some()) {
+        for (row, _) in &mut rows {
+            row.given_by.get_or_insert_default();
+        }
+    }
+    let place = |row: &Row| CLASSES.iter().position(|(name, _)| *name == row.class);
+    rows.sort_by(|(a, _), (b, _)| (place(a), &a.label, &a.id).cmp(&(place(b), &b.label, &b.id)));
+    // Released scripts pick ids out of this output with `grep -oE '[0-9a-f-]{36}'`, which would also match a CKA_ID.
+    let for_scripts = rows.iter().map(|(row, _)| Row { key_id: None, ..row.clone() }).collect();
+    if !is_for_terminal {
+        return Ok(Answer::rows("keys", for_scripts));
+    }
+    let table = rows.into_iter().map(|(row, id)| Row { key_id: Some(id_as_name(&id)), ..row }).collect();
+    Ok(Answer::rows_for_people("keys", for_scripts, condensed(table)))
+}
+
+/// The table for a terminal: one row for each key pair, and the algorithm without the type. Scripts count and match the rows
+/// of the full table, so a pipe keeps getting that.
+fn condensed(rows: Vec<Row>) -> Vec<Row> {
+    let (private, public) = (CLASSES[0].0, CLASSES[2].0);
+    // Halves that differ in one of these are shown apart.
+    let mut halves: HashMap<_, Vec<usize>> = HashMap::new();
+    for (index, row) in rows.iter().enumerate() {
+        let shared = (&row.label, &row.key_id, &row.algorithm, &row.owner, row.state);
+        halves.entry(shared).or_default().push(index);
+    }
+    let mut classes: Vec<_> = rows.iter().map(|row| Some(row.class)).collect();
+    for indexes in halves.into_values() {
+        if let [first, second] = indexes[..]
+            && (rows[first].class, rows[second].class) == (private, public)
+        {
+            (classes[first], classes[second]) = (Some("pair"), None);
+        }
+    }
+    rows.into_iter()
+        .zip(classes)
+        .filter_map(|(row, class)| Some(Row { class: class?, kind: "", ..row }))
+        .collect()
+}

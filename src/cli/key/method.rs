@@ -1,0 +1,74 @@
+//! The methods by which keys are wrapped and unwrapped, named as CloudHSM's command names them.
+
+use super::names::argument;
+use crate::mechanism::named;
+use crate::output::Failure;
+use crate::parameters::hash;
+use strongroom_base::error::Error;
+use strongroom_crypto::Hash;
+use strongroom_model::mechanism::{Mechanism, Params};
+
+#[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum Method {
+    /// RSA-OAEP of an AES key that wraps the key: keys of any size.
+    RsaAes,
+    /// RSA-OAEP: secret keys, which are short.
+    RsaOaep,
+    /// AES key wrap with padding (RFC 5649): keys of any size.
+    #[value(alias = "aes-kwp")]
+    AesZeroPad,
+    /// AES key wrap (RFC 3394): keys of a multiple of 8 bytes.
+    #[value(alias = "aes-kw")]
+    AesNoPad,
+}
+
+impl Method {
+    pub fn row(self) -> Result<&'static Mechanism, Failure> {
+        named(match self {
+            Method::RsaAes => "rsa-aes-key-wrap",
+            Method::RsaOaep => "rsa-pkcs-oaep",
+            Method::AesZeroPad => "aes-key-wrap-kwp",
+            Method::AesNoPad => "aes-key-wrap",
+        })
+    }
+
+    pub fn params(self, hash: Hash, mgf: Option<Hash>) -> Params {
+        let (mgf, label) = (mgf.unwrap_or(hash), Vec::new());
+        match self {
+            Method::RsaAes => Params::RsaAes { key_bits: 256, hash, mgf, label },
+            Method::RsaOaep => Params::Oaep { hash, mgf, label },
+            Method::AesZeroPad | Method::AesNoPad => Params::None,
+        }
+    }
+}
+
+/// The hashes of OAEP.
+#[derive(clap::Args)]
+pub struct Hashes {
+    /// RSA: the hash of OAEP.
+    #[arg(long, alias = "hash-function", value_name = "NAME", default_value = "sha256", value_parser = hash)]
+    pub hash: Hash,
+    /// RSA: the hash of its mask [default: the same].
+    #[arg(long, value_name = "NAME", value_parser = hash)]
+    pub mgf: Option<Hash>,
+}
+
+/// The failure for keys whose attributes forbid the work; it names the attribute to change.
+pub fn not_allowed(error: Error, key: &str, other: &str, work: &str) -> Failure {
+    let code = error.name();
+    match error {
+        Error::KeyFunctionNotPermitted => Failure::new(format!(
+            "{key} may not {work}: its {work} attribute is false, it works on data, or it is not to be used now. ({code})"
+        ))
+        .next(format!(
+            "`strongroom key info {}` shows what it is for; that came with the key. One for this and nothing else is made \
+             with `--attributes wrap=true unwrap=true`.",
+ argument(key)
+        )),
+        Error::KeyUnextractable => {
+            Failure::new(format!("{other} never leaves the token: its extractable attribute is false. ({code})"))
+                .next("that cannot be changed; make a new key with extractable=true, if it is to be taken out.")
+        }
+        other => other.into(),
+    }
+}

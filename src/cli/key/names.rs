@@ -1,0 +1,143 @@
+//! Names for keys without a label, and for those whose label nobody can type. Java gives its keys only a CKA_ID, and puts
+//! the label on the certificate beside them. Programs in Go may end a label in zero bytes.
+
+use crate::output::{Failure, quoted};
+use cryptoki_sys::*;
+use std::collections::HashMap;
+use std::path::Path;
+use strongroom_base::error;
+use strongroom_client::admin::Session;
+use strongroom_model::object::attribute::AttributeType;
+use strongroom_model::object::certificate::without_period_suffix;
+use strongroom_model::object::{Template, Value};
+use strongroom_model::token::Handle;
+
+/// An attribute's value; empty if the object has none.
+fn bytes(session: &Session, object: Handle, kind: AttributeType) -> Vec<u8> {
+    match session.attributes(object, [kind]).as_deref() {
+        Ok([Ok(value)]) => value.bytes().unwrap_or_default().to_vec(),
+        _ => Vec::new(),
+    }
+}
+
+fn certificates(session: &Session, beside: (u64, &[u8])) -> Result<Vec<Handle>, Failure> {
+    let template: Template =
+        vec![(CKA_CLASS, Value::Ulong(CKO_CERTIFICATE)), (beside.0, Value::Bytes(beside.1.to_vec()))];
+    Ok(session.find(template)?)
+}
+
+/// The CKA_ID as text, if a person could type it.
+fn printable(id: &[u8]) -> Option<&str> {
+    std::str::from_utf8(id).ok().filter(|text| !text.is_empty() && !text.chars().any(char::is_control))
+}
+
+/// The label of a certificate with the same CKA_ID, else the CKA_ID if it is text, else nothing.
+pub fn of_unlabelled(session: &Session, key: Handle) -> Result<String, Failure> {
+    let id = bytes(session, key, CKA_ID);
+    if id.is_empty() {
+        return Ok(String::new());
+    }
+    for certificate in certificates(session, (CKA_ID, &id))? {
+        let label = bytes(session, certificate, CKA_LABEL);
+        if !label.is_empty() {
+            return Ok(String::from_utf8_lossy(&label).into_owned());
+        }
+    }
+    Ok(printable(&id).unwrap_or_default().to_owned())
+}
+
+/// The keys without a label that have this name: the label of their certificate, else their own CKA_ID.
+pub fn unlabelled(session: &Session, name: &str, classes: &[u64]) -> Result<Vec<Handle>, Failure> {
+    let mut ids = Vec::new();
+    for certificate in certificates(session, (CKA_LABEL, name.as_bytes()))? {
+        ids.push(bytes(session, certificate, CKA_ID));
+    }
+    ids.sort();
+    ids.dedup();
+    let mut found = Vec::new();
+    for id in ids {
+        found.extend(of_id(session, id, classes)?);
+    }
+    if found.is_empty() { of_id(session, name.as_bytes().to_vec(), classes) } else { Ok(found) }
+}
+
+/// The keys with this CKA_ID that have no label.
+fn of_id(session: &Session, id: Vec<u8>, classes: &[u64]) -> Result<Vec<Handle>, Failure> {
+    let mut found = Vec::new();
+    for class in classes.iter().filter(|_| !id.is_empty()) {
+        let template = vec![(CKA_ID, Value::Bytes(id.clone())), (CKA_CLASS, Value::Ulong(*class))];
+        found.extend(session.find(template)?);
+    }
+    found.retain(|key| bytes(session, *key, CKA_LABEL).is_empty());
+    Ok(found)
+}
+
+/// A label as tables show it. In advice a leading dash is escaped as well, so that it does not start an option.
+fn escaped(label: &str) -> String {
+    format!("{}{}", if label.starts_with('-') { "\\" } else { "" }, error::printable(label))
+}
+
+/// A key's name as one word of a command line, for advice.
+pub fn argument(name: &str) -> String {
+    quoted(Path::new(&escaped(name)))
+}
+
+/// The labels, among objects that match `terms`, which a person sees as `name` although their bytes differ: those with
+/// trailing zero bytes, with characters that output escapes, or with bytes that are not UTF-8.
+pub fn labels_printed_as(session: &Session, name: &str, terms: Template) -> Result<Vec<Value>, Failure> {
+    let is_printed_as_name = |label: &[u8]| {
+        let text = String::from_utf8_lossy(label);
+        let is_padded = text.strip_prefix(name).is_some_and(|rest| rest.bytes().all(|byte| byte == 0));
+        label != name.as_bytes() && (is_padded || error::printable(&text) == name || escaped(&text) == name)
+    };
+    let labels = session.list(terms, [CKA_LABEL], usize::MAX)?.0;
+    let mut labels: Vec<_> = labels.into_iter().flatten().flatten().collect();
+    labels.retain(|label| label.bytes().is_some_and(is_printed_as_name));
+    labels.sort_by(|a, b| a.bytes().cmp(&b.bytes()));
+    labels.dedup();
+    Ok(labels)
+}
+
+/// The keys with one of the [`labels_printed_as`] this name.
+pub fn padded(session: &Session, name: &str, classes: &[u64]) -> Result<Vec<Handle>, Failure> {
+    let mut found = Vec::new();
+    for class in classes {
+        let of_class = (CKA_CLASS, Value::Ulong(*class));
+        for label in labels_printed_as(session, name, vec![of_class.clone()])? {
+            found.extend(session.find(vec![(CKA_LABEL, label), of_class.clone()])?);
+        }
+    }
+    Ok(found)
+}
+
+/// The labels of all certificates that the user sees, by CKA_ID: read once for a whole list of keys.
+pub struct Certificates(HashMap<Vec<u8>, String>);
+
+impl Certificates {
+    pub fn of(session: &Session) -> Result<Certificates, Failure> {
+        let mut labels = HashMap::new();
+        let template = vec![(CKA_CLASS, Value::Ulong(CKO_CERTIFICATE))];
+        for values in session.list(template, [CKA_ID, CKA_LABEL], usize::MAX)?.0 {
+            let [Ok(Value::Bytes(id)), label] = &values[..] else { continue };
+            let label = label.as_ref().ok().and_then(Value::bytes).unwrap_or_default();
+            let known: &mut String = labels.entry(id.clone()).or_default();
+            // A certificate that is stored as upcoming or expired names its key only if there is no other.
+            let is_set_aside = without_period_suffix(known) != known.as_str();
+            if known.is_empty() || (is_set_aside && !label.is_empty()) {
+                *known = String::from_utf8_lossy(label).into_owned();
+            }
+        }
+        Ok(Certificates(labels))
+    }
+
+    /// Whether there is a certificate with this CKA_ID. Java shows a private key only then.
+    pub fn has(&self, id: &[u8]) -> bool {
+        !id.is_empty() && self.0.contains_key(id)
+    }
+
+    /// The same name that [`of_unlabelled`] gives.
+    pub fn name(&self, id: &[u8]) -> String {
+        let label = self.0.get(id).filter(|label| !id.is_empty() && !label.is_empty());
+        label.cloned().unwrap_or_else(|| printable(id).unwrap_or_default().to_owned())
+    }
+}

@@ -1,0 +1,34 @@
+//! Says why the token refused to change a key.
+
+use super::names::argument;
+use super::state;
+use crate::output::Failure;
+use strongroom_base::error::Error;
+use strongroom_client::admin::Session;
+use strongroom_model::object::attribute::CKA_STRONGROOM_OWNER;
+use strongroom_model::token::Handle;
+
+pub fn refused(error: Error, key: &str) -> Failure {
+    match error {
+        Error::ActionProhibited => {
+            Failure::new(format!("Only the owner of {key} may do that; nothing was changed."))
+                .next("`strongroom key list` shows whose it is.")
+        }
+        Error::ArgumentsBad | Error::AttributeValueInvalid => Failure::new("Nothing was changed.")
+            .next("`strongroom user list` shows everyone; keys are for crypto users (CU)."),
+        other => other.into(),
+    }
+}
+
+/// As [`refused`], for a key that was found: its owner may be refused, too.
+pub fn refused_to(session: &Session, found: Handle, error: Error, key: &str) -> Failure {
+    let owner = state::text(session, found, CKA_STRONGROOM_OWNER).ok();
+    let is_own = || session.logged_in().ok().flatten().is_some_and(|user| Some(user.name) == owner);
+    match error {
+        Error::ActionProhibited if is_own() => {
+            Failure::new(format!("{key} itself forbids that, also to its owner; nothing was changed."))
+                .next(format!("`strongroom key info {}` shows what it allows.", argument(key)))
+        }
+        other => refused(other, key),
+    }
+}

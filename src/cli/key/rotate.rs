@@ -1,0 +1,243 @@
+//! `strongroom key rotate`: makes a new version of a key, and decides when it takes the old one's place.
+//!
+//! Programs have data that the old version encrypted, and others know a key pair by its certificate or public key, which
+//! may be in a file that the token does not know of. So unless the owner says otherwise, the key stays in its place and the
+//! new version waits beside it. In the JSON, `key` is the new version and `old` the earlier one.
+
+use super::find::the_one;
+use super::key_stores;
+use super::list::described;
+use super::names::argument;
+use super::refusal::refused;
+use super::state::{day, read, shown, text, text_bytes};
+use crate::ask;
+use crate::output::{Answer, Failure, Outcome};
+use cryptoki_sys::*;
+use serde_json::json;
+use strongroom_base::error::Error;
+use strongroom_base::format::hex;
+use strongroom_client::admin::Session;
+use strongroom_model::object::Value;
+use strongroom_model::object::attribute::{CKA_STRONGROOM_RETIRED, CKA_STRONGROOM_SUSPENDED};
+use strongroom_model::object::version::name_before;
+use strongroom_model::token::{Handle, Rotated};
+
+#[derive(clap::Args)]
+pub struct Rotate {
+    /// The key's label or its id.
+    key: String,
+    /// Activate the pending version now: its certificate is there, or it needs none.
+    ///
+    /// For a certificate in a file outside the token; one that you bring into the token does this by itself. For a secret key: when no
+    /// program needs what the old version encrypted. The old version works until the end of the next day (UTC), for programs
+    /// that have it open.
+    #[arg(long)]
+    finish: bool,
+    /// Retire the old version at once, whatever certificate it has: for a stolen key.
+    ///
+    /// A secret key's CKA_ID stays with the old version, so that programs still decrypt by it.
+    #[arg(long, conflicts_with = "finish")]
+    retire_now: bool,
+}
+
+impl Rotate {
+    pub fn run(&self, session: &Session) -> Outcome {
+        let found = the_one(session, &self.key)?;
+        key_stores::must_not_be_credentials(session, found)?;
+        if is(session, found, CKA_STRONGROOM_RETIRED)? {
+            return self.rotate_retired(session, found);
+        }
+        if let Some(before) = session.predecessor(found)? {
+            let (key, before) = (&self.key, text(session, before, CKA_LABEL)?);
+            return Err(Failure::new(format!(
+                "{key} is the pending version of {before}; nothing was changed."
+            ))
+            .next(format!("`strongroom key rotate {} --finish` activates it.", argument(&before))));
+        }
+        let waiting = session.successor(found)?;
+        let rotate: fn(&Session, Handle) -> Result<Rotated, Error> = match waiting {
+            _ if self.retire_now => Session::rotate,
+            None if self.finish => {
+                return Err(Failure::new(format!(
+                    "{} has no pending version; nothing was changed.",
+                    self.key
+                ))
+                .next(format!("`strongroom key rotate {}` makes one.", argument(&self.key))));
+            }
+            Some(_) if self.finish => Session::finish_rotation,
+            Some(next) if read(session, found, CKA_CLASS)? == Value::Ulong(CKO_SECRET_KEY) => {
+                return Err(self.already_pending(&described(session, next)?.label));
+            }
+            // Also if the token has a certificate for it: any user can make one.
+            Some(_) => Session::prepare_rotation,
+            None if self.keeps_its_place(session, found)? => Session::prepare_rotation,
+            None => rotate_routinely,
+        };
+        let rotated = rotate(session, found).map_err(|error| self.failure(error))?;
+        rotation_answer(session, found, &rotated, true)
+    }
+
+    /// The newest retired version can be rotated if the active one was deleted. The token refuses any other.
+    fn rotate_retired(&self, session: &Session, retired: Handle) -> Outcome {
+        let rotated = match self {
+            Rotate { finish: true, .. } => Err(Error::ActionProhibited),
+            Rotate { retire_now: true, .. } => session.rotate(retired),
+            _ => rotate_routinely(session, retired),
+        };
+        let key = &self.key;
+        match rotated {
+            Ok(rotated) => rotation_answer(session, retired, &rotated, false),
+            Err(Error::ActionProhibited) => {
+                Err(Failure::new(format!("{key} is a retired version; nothing was changed.")).next(format!(
+                    "rotate the active version, or the newest one if none is active: `strongroom key versions {}`.", argument(key)
+                )))
+            }
+            Err(error) => Err(self.failure(error)),
+        }
+    }
+
+    /// The failure for a secret key with a pending version. A timer that repeats the command must notice that it rotates
+    /// nothing.
+    fn already_pending(&self, pending: &str) -> Failure {
+        let key = &self.key;
+        Failure::new(format!("{key} has a pending version already, {pending}; nothing was changed.")).next(format!(
+            "`strongroom key rotate {} --finish` activates it. A script that rotates in one step uses --retire-now.",
+            argument(key)
+        ))
+    }
+
+    /// Whether the new version has to wait. If the token has no certificate for a key that signs, the person at the
+    /// terminal is asked.
+    fn keeps_its_place(&self, session: &Session, key: Handle) -> Result<bool, Failure> {
+        if read(session, key, CKA_CLASS)? != Value::Ulong(CKO_PRIVATE_KEY) {
+            // The proxy for AWS KMS decrypts with the version that encrypted.
+            return Ok(!key_stores::lists(session, key)?);
+        }
+        let is_unknown = is(session, key, CKA_SIGN)? && !session.is_certified(key)?;
+        Ok(!is_unknown || !ask::is_somebody_there() || self.asked()?)
+    }
+
+    fn asked(&self) -> Result<bool, Failure> {
+        let key = &self.key;
+        let answer = ask::answer(format_args!(
+            "Does a certificate in a file belong to {key}, or does somebody else know its public key?\n\
+             Then {key} goes on signing until you say that its successor is known, too. [yes/no] "
+        ));
+        match &*answer {
+            "yes" | "y" => Ok(true),
+            "no" | "n" => Ok(false),
+            _ => Err(Failure::new("Nothing was changed: that was neither yes nor no.")),
+        }
+    }
+
+    fn failure(&self, error: Error) -> Failure {
+        match error {
+            Error::KeySizeRange => {
+                Failure::new("Nothing was changed: keys of this size are used, but not made any more.")
+                    .next("make a longer key with another label, and let your programs move to it.")
+            }
+            other => refused(other, &self.key),
+        }
+    }
+}
+
+fn rotate_routinely(session: &Session, key: Handle) -> Result<Rotated, Error> {
+    match session.rotate_routinely(key) {
+        Err(Error::FunctionNotSupported) => session.rotate(key),
+        result => result,
+    }
+}
+
+fn is(session: &Session, key: Handle, kind: u64) -> Result<bool, Failure> {
+    Ok(read(session, key, kind)? == Value::Bool(true))
+}
+
+/// Whether a replaced version still makes something new, for programs that have it open.
+fn is_relieved(session: &Session, key: Handle) -> Result<bool, Failure> {
+    let uses = [CKA_SIGN, CKA_SIGN_RECOVER, CKA_ENCRYPT, CKA_WRAP, CKA_ENCAPSULATE];
+    Ok(session.attributes(key, uses)?.contains(&Ok(Value::Bool(true))))
+}
+
+/// Says which version has which CKA_ID. Each version is given by its label and its CKA_ID.
+fn id_locations(
+    (label, id): (&str, &[u8]),
+    (old, old_id): (&str, &[u8]),
+    is_pair: bool,
+    was_active: bool,
+) -> String {
+    let has = |id: &[u8]| if id.is_empty() { "no CKA_ID".to_owned() } else { format!("CKA_ID {}", hex(id)) };
+    let locations = format!("{label} has {}, and {old} has {}.", has(id), has(old_id));
+    let has_moved = name_before(old_id) == Some(id);
+    match has_moved {
+        _ if is_pair || old_id.is_empty() => locations,
+        true => locations + " The key's CKA_ID now finds the new version, which does not decrypt older data.",
+        false if !was_active => {
+            locations + " The new version's CKA_ID is new: update programs that encrypt by CKA_ID."
+        }
+        false => {
+            locations
+                + " The key's CKA_ID stays with the old version: programs that encrypt by it need the new one."
+        }
+    }
+}
+
+/// `was_active`: whether `before` was the active version, and not retired already.
+fn rotation_answer(session: &Session, before: Handle, rotated: &Rotated, was_active: bool) -> Outcome {
+    let (label, old) = (described(session, rotated.key)?.label, described(session, before)?.label);
+    let version = rotated.version;
+    let waits = !is(session, before, CKA_STRONGROOM_RETIRED)?;
+    let is_pair = read(session, before, CKA_CLASS)? == Value::Ulong(CKO_PRIVATE_KEY);
+    let finish = format!("`strongroom key rotate {} --finish`", argument(&old));
+    let pending = format!("Version {version}, {label}, is pending: programs still use {old}.");
+    let sentence = match waits {
+        true if is_pair && session.is_certified(rotated.key)? => format!(
+            "{pending}\nThe token has a certificate for it, which another user brought, or which was not valid then: \
+             `strongroom certificate list`. If that is the right one, {finish} activates both."
+        ),
+        true if is_pair => {
+            format!("{pending}\nTo activate it, import a certificate for it, or run {finish}.")
+        }
+        true => {
+            format!("{pending}\nWhen no program needs the data that {old} encrypted, {finish} activates it.")
+        }
+        false => {
+            let last = match read(session, before, CKA_END_DATE)? {
+                Value::Date(Some(last)) if last >= day(0) && is_relieved(session, before)? => {
+                    format!("works until the end of {} (UTC): restart what still uses it", shown(&last))
+                }
+                _ => "no longer signs, encrypts or wraps".to_owned(),
+            };
+            format!("{label} is version {version} now. The previous version, {old}, is retired and {last}.")
+        }
+    };
+    let id = text(session, rotated.key, CKA_UNIQUE_ID)?;
+    let (key_id, old_key_id) =
+        (text_bytes(session, rotated.key, CKA_ID)?, text_bytes(session, before, CKA_ID)?);
+    let mut answer = Answer::done(
+        sentence,
+        json!({
+            "key": label, "version": version, "id": id, "old": old, "waits": waits,
+            "key_id": hex(&key_id), "old_key_id": hex(&old_key_id),
+        }),
+    );
+    if !waits {
+        answer = answer.and(id_locations((&label, &key_id), (&old, &old_key_id), is_pair, was_active));
+    }
+    if is(session, rotated.key, CKA_STRONGROOM_SUSPENDED)? {
+        answer = answer
+            .and(format!("It is suspended, as the key was: `strongroom key resume {}`.", argument(&label)));
+    }
+    if let (Value::Date(Some(last)), Value::Date(None)) =
+        (read(session, before, CKA_END_DATE)?, read(session, rotated.key, CKA_END_DATE)?)
+        && last < day(0)
+    {
+        answer = answer.and("The last day of the old version is over; the new one has none.");
+    }
+    if is(session, before, CKA_TRUSTED).unwrap_or(false) {
+        answer = answer.and(format!(
+            "It is not trusted yet: keys that only leave under a trusted one wait for an officer's `strongroom key \
+             set-attribute {id} --name trusted --value true`."
+        ));
+    }
+    Ok(answer)
+}

@@ -1,0 +1,150 @@
+//! Bring your own key. A transport key pair is made here, and its public half goes to the customer. The customer wraps
+//! their key with it (`openssl`, or `key wrap-for`, which needs no token), and `key import wrapped` imports it.
+
+use super::find::text;
+use super::generate::{fresh_id, pair, template};
+use super::import::read::{self, Encoding, Item, Kind};
+use super::method::{Hashes, Method};
+use super::names::argument;
+use super::result::write_wrapped_key;
+use super::state::day;
+use super::{attributes, describe};
+use crate::Run;
+use crate::context::Context;
+use crate::output::{Answer, Failure, Outcome};
+use cryptoki_sys::*;
+use serde_json::json;
+use std::path::PathBuf;
+use std::sync::Arc;
+use strongroom_base::format::hex;
+use strongroom_crypto::Secret;
+use strongroom_crypto::pkcs8::{self, PublicKey};
+use strongroom_model::mechanism::Key;
+use strongroom_model::object::{Object, Value};
+
+#[derive(clap::Subcommand)]
+pub enum Command {
+    /// Make a key pair for receiving wrapped keys, and for nothing else; it expires by itself.
+    Create {
+        /// The transport key's label.
+        #[arg(long)]
+        label: String,
+        /// The length of its modulus: 3072 or 4096.
+        #[arg(long, value_name = "BITS", default_value_t = 3072, value_parser = clap::value_parser!(u64).range(3072..=4096))]
+        modulus_size_bits: u64,
+        /// How many days from today it may be used.
+        #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(0..=366))]
+        days: u32,
+    },
+    /// Write its public half as PEM, for the one who sends a key.
+    Export {
+        /// The transport key's label or its id.
+        transport: String,
+        /// The file to write [default: standard output].
+        #[arg(long = "out", alias = "path", value_name = "FILE")]
+        path: Option<PathBuf>,
+    },
+}
+
+#[derive(clap::Args)]
+pub struct WrapFor {
+    /// A file with the transport key's public half.
+    transport: PathBuf,
+    /// A file with the key to wrap: PEM or DER of a private key, or with --secret the key's bytes.
+    key: PathBuf,
+    /// The file is a secret key.
+    #[arg(long)]
+    secret: bool,
+    /// How the secret key stands in its file [default: binary, unless it looks like text].
+    #[arg(long, value_enum, requires = "secret")]
+    encoding: Option<Encoding>,
+    #[command(flatten)]
+    password: read::KeyPassword,
+    #[command(flatten)]
+    hashes: Hashes,
+    /// The file to write [default: standard output].
+    #[arg(long = "out", alias = "path", value_name = "FILE")]
+    path: Option<PathBuf>,
+}
+
+impl Run for Command {
+    fn run(&self, context: &mut Context) -> Outcome {
+        let (label, bits, days) = match self {
+            Command::Create { label, modulus_size_bits, days } => (label, *modulus_size_bits, *days),
+            Command::Export { transport, path } => {
+                return describe::export(context, transport, path.as_deref());
+            }
+        };
+        let (id, last) = (fresh_id()?, day(days));
+        let not = |kinds: &[u64]| kinds.iter().map(|kind| (*kind, Value::Bool(false))).collect::<Vec<_>>();
+        let dates = [(CKA_START_DATE, Value::Date(Some(day(0)))), (CKA_END_DATE, Value::Date(Some(last)))];
+        let both = [vec![text(CKA_LABEL, label), (CKA_ID, id)], dates.to_vec()].concat();
+        let mut public = [both.clone(), not(&[CKA_ENCRYPT, CKA_VERIFY, CKA_VERIFY_RECOVER])].concat();
+        public.extend([(CKA_WRAP, Value::Bool(true)), (CKA_MODULUS_BITS, Value::Ulong(bits))]);
+        let mut private = [both, not(&[CKA_DECRYPT, CKA_SIGN, CKA_EXTRACTABLE])].concat();
+        private.push((CKA_UNWRAP, Value::Bool(true)));
+        let (public, private) = (template(public, &[], &[]), template(private, &[], &[]));
+        let (_, id) = pair(context, "rsa-pkcs-key-pair-gen", public, private)?;
+        let last = attributes::shown(&Value::Date(Some(last)));
+        Ok(Answer::done(
+            format!(
+                "{label} is made; its last day is {last} (UTC).\nNext: `strongroom key transport export {}`, and the other side wraps the key with it.",
+                argument(label)
+            ),
+            json!({ "label": label, "id": id, "end_date": last }),
+        ))
+    }
+}
+
+impl WrapFor {
+    /// The transport key's public half, from its PEM file, as the token's mechanisms take it.
+    fn transport(&self) -> Result<Arc<Key>, Failure> {
+        let path = self.transport.display();
+        let found = read::keys(&self.transport, &mut self.password.reader())?;
+        let [Item { kind: Kind::Public(info), .. }] = &found[..] else {
+            return Err(Failure::new(format!("{path}: this is not one public key."))
+                .next("`strongroom key transport export` gives the right file."));
+        };
+        let Some(PublicKey::Rsa(rsa)) = pkcs8::decode_public(info) else {
+            return Err(Failure::new(format!("{path}: a transport key is an RSA key.")));
+        };
+        let object = Object::new(vec![
+            (CKA_CLASS, Value::Ulong(CKO_PUBLIC_KEY)),
+            (CKA_KEY_TYPE, Value::Ulong(CKK_RSA)),
+            (CKA_MODULUS, Value::Bytes(rsa.modulus)),
+            (CKA_PUBLIC_EXPONENT, Value::Bytes(rsa.public_exponent)),
+        ]);
+        let key = Arc::new(Key::new(object));
+        match key.size() {
+            2048.. => Ok(key),
+            bits => Err(Failure::new(format!("{path}: {bits} bits are too few for a transport key."))),
+        }
+    }
+
+    /// The key to wrap: PKCS#8 for a private key, the bytes alone for a secret one.
+    fn payload(&self) -> Result<Secret, Failure> {
+        if self.secret {
+            return read::secret(&self.key, self.encoding);
+        }
+        let found = read::keys(&self.key, &mut self.password.reader())?;
+        let mut private = found.into_iter().filter_map(|item| match item.kind {
+            Kind::Private(key) => Some(key),
+            _ => None,
+        });
+        match (private.next(), private.next()) {
+            (Some(key), None) => Ok(pkcs8::encode(&key)?),
+            _ => Err(Failure::new(format!("{}: this is not one private key.", self.key.display()))
+                .next("a secret key needs --secret.")),
+        }
+    }
+}
+
+impl Run for WrapFor {
+    fn run(&self, _: &mut Context) -> Outcome {
+        let (transport, payload) = (self.transport()?, self.payload()?);
+        let wrap = Method::RsaAes.row()?.wrap.ok_or_else(|| Failure::new("It cannot be wrapped."))?;
+        let params = Method::RsaAes.params(self.hashes.hash, self.hashes.mgf);
+        let wrapped = wrap(&transport, params, &payload)?.to_vec();
+        write_wrapped_key(self.path.as_deref(), wrapped, |wrapped| json!({ "wrapped": hex(wrapped) }))
+    }
+}

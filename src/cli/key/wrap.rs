@@ -1,0 +1,94 @@
+//! `key wrap` and `key unwrap`: encrypt keys with keys, by the methods of CloudHSM's command.
+
+use super::find::find_one;
+use super::import::place::Placing;
+use super::import::wrapped::{KeyTypeClass, Wrapped};
+use super::method::{Hashes, Method, not_allowed};
+use super::result::write_wrapped_key;
+use super::state::read;
+use crate::Run;
+use crate::context::Context;
+use crate::output::{Failure, Outcome};
+use cryptoki_sys::*;
+use serde_json::json;
+use std::path::PathBuf;
+use strongroom_base::format::hex;
+use strongroom_model::object::Value;
+use strongroom_model::object::attribute::CKA_STRONGROOM_SUSPENDED;
+
+#[derive(clap::Args)]
+pub struct Wrap {
+    /// How the key is wrapped.
+    #[arg(value_enum)]
+    method: Method,
+    /// The key to be wrapped, by its label or id; it must be yours and extractable.
+    #[arg(long, value_name = "KEY")]
+    payload: String,
+    /// The key that wraps; its wrap attribute is true.
+    #[arg(long, value_name = "KEY")]
+    wrapping: String,
+    #[command(flatten)]
+    hashes: Hashes,
+    /// Where the wrapped key goes [default: standard output].
+    #[arg(long = "out", alias = "path", value_name = "FILE")]
+    path: Option<PathBuf>,
+}
+
+#[derive(clap::Args)]
+pub struct Unwrap {
+    /// How the key is wrapped.
+    #[arg(value_enum)]
+    method: Method,
+    /// The key that unwraps; its unwrap attribute is true.
+    #[arg(long, value_name = "KEY")]
+    unwrapping: String,
+    /// A file with the wrapped key.
+    #[arg(long = "data-path", alias = "path", value_name = "FILE")]
+    path: PathBuf,
+    /// What the key is.
+    #[arg(long, value_enum, value_name = "CLASS")]
+    key_type_class: KeyTypeClass,
+    #[command(flatten)]
+    hashes: Hashes,
+    #[command(flatten)]
+    placing: Placing,
+}
+
+impl Run for Wrap {
+    fn run(&self, context: &mut Context) -> Outcome {
+        // Fails before the key leaves the token and the audit log records it.
+        if let Some(path) = self.path.as_deref().filter(|path| path.exists()) {
+            return Err(Failure::new(format!("{}: File exists; nothing was wrapped.", path.display()))
+                .next("name a new file."));
+        }
+        let session = context.user_session()?;
+        let key = find_one(&session, &self.payload, &[CKO_PRIVATE_KEY, CKO_SECRET_KEY])?;
+        let wrapping = find_one(&session, &self.wrapping, &[CKO_PUBLIC_KEY, CKO_SECRET_KEY])?;
+        for (key, name) in [(key, &self.payload), (wrapping, &self.wrapping)] {
+            if read(&session, key, CKA_STRONGROOM_SUSPENDED).is_ok_and(|value| value == Value::Bool(true)) {
+                return Err(Failure::new(format!("{name} is suspended; nothing was wrapped."))
+                    .next(super::state::suspension_advice(name)));
+            }
+        }
+        let params = self.method.params(self.hashes.hash, self.hashes.mgf);
+        let wrapped = session
+            .wrap_key(self.method.row()?, params, wrapping, key)
+            .map_err(|error| not_allowed(error, &self.wrapping, &self.payload, "wrap"))?;
+        write_wrapped_key(self.path.as_deref(), wrapped, |wrapped| {
+            let wrapped = hex(wrapped);
+            json!({ "payload": self.payload, "wrapping": self.wrapping, "wrapped": wrapped })
+        })
+    }
+}
+
+impl Run for Unwrap {
+    fn run(&self, context: &mut Context) -> Outcome {
+        let blob = super::import::read::file(&self.path)?;
+        let session = context.user_session()?;
+        let unwrapping = find_one(&session, &self.unwrapping, &[CKO_PRIVATE_KEY, CKO_SECRET_KEY])?;
+        let label = super::import::read::stem(&self.path);
+        let (method, kind, hashes, placing) = (self.method, self.key_type_class, &self.hashes, &self.placing);
+        let name = &self.unwrapping;
+        Wrapped { method, kind, hashes, unwrapping, name, blob: &blob, placing }.import(&session, &label)
+    }
+}

@@ -1,0 +1,360 @@
+//! `strongroom kms`: AWS KMS uses keys of the token (external key store proxy, API version 1).
+//!
+//! A key store is a prefix of the path with credentials and keys of its own. All of it lies in the token ([`store`]), so
+//! every host of a cluster answers for the same stores. [`serve`] answers KMS.
+
+mod accounts;
+mod api;
+mod credentials;
+mod health;
+mod http;
+mod journal;
+mod numbers;
+mod repeats;
+mod request;
+mod serve;
+mod signature;
+mod store;
+mod tls;
+mod unit;
+mod work;
+
+use crate::Run;
+use crate::context::{Context, Person};
+use crate::key::find::text;
+use crate::key::key_stores::Settings;
+use crate::key::{names, state};
+use crate::output::{Answer, Failure, Outcome};
+use cryptoki_sys::*;
+use serde::Serialize;
+use serde_json::json;
+use std::path::PathBuf;
+use store::{Store, View};
+use strongroom_base::error::Error;
+use strongroom_model::object::Value;
+use strongroom_model::token::Handle;
+
+#[derive(clap::Subcommand)]
+pub enum Command {
+    /// Answer KMS over HTTPS, until SIGTERM.
+    Serve(serve::Serve),
+    /// Make a key store, and write the file that KMS's console takes.
+    CreateStore {
+        /// The key store's name: letters, digits, - and _.
+        #[arg(value_parser = store_name)]
+        name: String,
+        /// The AWS region of the KMS that uses it, such as eu-central-1.
+        #[arg(long, value_parser = region)]
+        region: String,
+        /// The first part of the path that KMS asks [default: the store's name].
+        #[arg(long, value_parser = prefix)]
+        prefix: Option<String>,
+        /// The file to write [default: NAME.json].
+        #[arg(long, value_name = "FILE")]
+        out: Option<PathBuf>,
+        /// Also decrypt what AWS's sample proxy encrypted with these keys.
+        #[arg(long)]
+        opens_sample_proxy: bool,
+    },
+    /// Make new credentials for a key store. The present ones stay valid until the next time.
+    RotateCredentials {
+        /// The key store's name.
+        store: String,
+        /// The file to write [default: STORE-ACCESSKEYID.json].
+        #[arg(long, value_name = "FILE", conflicts_with = "end_old")]
+        out: Option<PathBuf>,
+        /// Make none, and end all but the newest now.
+        #[arg(long)]
+        end_old: bool,
+    },
+    /// Make an AES-256 key for a key store, or add one that is there.
+    AddKey {
+        /// The key store's name.
+        store: String,
+        /// The external key id that KMS asks for: letters, digits, - . and _.
+        #[arg(value_parser = key_id)]
+        key_id: String,
+        /// A key of the token, by its label or id, in place of a new one.
+        #[arg(long, value_name = "KEY")]
+        key: Option<String>,
+    },
+    /// Take a key out of a key store. It stays in the token.
+    RemoveKey {
+        /// The key store's name.
+        store: String,
+        /// The external key id, as `kms list` shows it.
+        key_id: String,
+    },
+    /// The key stores and their keys.
+    List,
+    /// Delete a key store and its credentials. Its keys stay in the token.
+    DeleteStore {
+        /// The key store's name.
+        store: String,
+    },
+}
+
+/// A text of at most `most` characters, all letters, digits or in `others`.
+fn plain(text: &str, most: usize, others: &str) -> Result<String, String> {
+    let allowed = |c: char| c.is_ascii_alphanumeric() || others.contains(c);
+    match (1..=most).contains(&text.len()) && text.chars().all(allowed) {
+        true => Ok(text.to_owned()),
+        false => Err(format!("1 to {most} letters, digits and {others}")),
+    }
+}
+
+fn store_name(text: &str) -> Result<String, String> {
+    plain(text, 64, "-_")
+}
+
+/// KMS signs the shortest form of a path (RFC 3986 §5.2.4), and sends the one that it was given. So a path with a part that
+/// would go away never has the right signature.
+fn key_id(text: &str) -> Result<String, String> {
+    match text {
+        "." | ".." => Err("AWS takes it for a folder; choose another name".into()),
+        _ => plain(text, 128, "-._"),
+    }
+}
+
+fn prefix(text: &str) -> Result<String, String> {
+    let text = text.trim_matches('/');
+    if text.contains("//") {
+        return Err("AWS takes // for /; leave one out".into());
+    }
+    // The whole path, up to `v1`, has at most 128.
+    plain(text, 116, "/-_")
+}
+
+fn region(text: &str) -> Result<String, String> {
+    let is_one = text.contains('-') && text.chars().all(|c| matches!(c, 'a'..='z' | '0'..='9' | '-'));
+    if is_one { Ok(text.into()) } else { Err("a region is written as eu-central-1".into()) }
+}
+
+fn view(context: &mut Context) -> Result<View, Failure> {
+    let Person { login, session, .. } = context.crypto_user()?;
+    Ok(View { library: context.library()?, token: context.ready_token()?, login, session })
+}
+
+fn found(view: &View, name: &str) -> Result<Store, Failure> {
+    view.stores()?.into_iter().find(|store| store.name == name).ok_or_else(|| {
+        Failure::new(format!("There is no key store {name} of yours."))
+            .next("`strongroom kms list` shows them; `strongroom kms create-store` makes one.")
+    })
+}
+
+/// Makes credentials, puts them into the token, and writes the file for KMS's console.
+fn new_credentials(view: &View, store: &mut Store, out: Option<PathBuf>) -> Result<PathBuf, Failure> {
+    let made = credentials::Credentials::new()?;
+    let first = store.settings.credentials.is_empty();
+    let usual = match first {
+        true => format!("{}.json", store.name),
+        false => format!("{}-{}.json", store.name, made.access_key_id),
+    };
+    let path = out.unwrap_or_else(|| usual.into());
+    // Before anything changes in the token: it may be there already.
+    made.write(&path, &store.settings.uri_path())?;
+    let stored = view.add_credentials(store, &made);
+    if stored.is_err() {
+        let _ = std::fs::remove_file(&path);
+    }
+    stored.map(|()| path).map_err(Failure::from)
+}
+
+fn create(context: &mut Context, name: &str, settings: Settings, out: &Option<PathBuf>) -> Outcome {
+    let view = view(context)?;
+    let path = settings.uri_path();
+    for other in view.stores()? {
+        if other.name == name || other.settings.prefix == settings.prefix {
+            let other = other.name;
+            return Err(Failure::new(format!("The key store {other} has this name or prefix."))
+                .next(format!("choose others, or `strongroom kms delete-store {other}`.")));
+        }
+    }
+    let region = settings.region.clone();
+    let mut store = Store { name: name.to_owned(), settings, object: 0 };
+    let file = new_credentials(&view, &mut store, out.clone())?;
+    let place = file.display();
+    Ok(Answer::done(
+        format!(
+            "The key store {name} is made. KMS's console takes {place}, which has its credentials: delete the file \
+             afterwards.\nNext: `strongroom kms add-key {name} KEY_ID`, and `strongroom kms serve`."
+        ),
+        json!({
+            "store": name,
+            "prefix": store.settings.prefix,
+            "region": region,
+            "uri_path": path,
+            "access_key_id": store.settings.credentials[0],
+            "file": file,
+        }),
+    ))
+}
+
+fn rotate(context: &mut Context, name: &str, out: &Option<PathBuf>, end_old: bool) -> Outcome {
+    let view = view(context)?;
+    let mut store = found(&view, name)?;
+    if end_old {
+        view.keep_credentials(&mut store, 1)?;
+        let newest = &store.settings.credentials[0];
+        let sentence = format!("Only the credentials {newest} are valid now.");
+        return Ok(Answer::done(sentence, json!({ "store": name, "access_key_id": newest })));
+    }
+    let file = new_credentials(&view, &mut store, out.clone())?;
+    let (newest, place) = (&store.settings.credentials[0], file.display());
+    Ok(Answer::done(
+        format!(
+            "{place} has new credentials for KMS (update-custom-key-store). The ones before stay valid.\nWhen KMS has \
+             the new ones: `strongroom kms rotate-credentials {name} --end-old`."
+        ),
+        json!({ "store": name, "access_key_id": newest, "file": file }),
+    ))
+}
+
+/// Why KMS cannot use this key, or could not be its only user, and what to do about it.
+fn misfit(view: &View, key: Handle, name: &str) -> Result<Option<(&'static str, String)>, Failure> {
+    let versions = view.token.versions(view.access(), key)?;
+    let Some(active) = view.encrypting_version(versions.into_iter().rev())? else {
+        let next = "ask its owner to share the active version, or to finish the rotation.";
+        return Ok(Some(("it is a pending version", next.into())));
+    };
+    let attributes = |kinds: &[u64]| view.token.attributes(view.access(), active, kinds);
+    let kinds = [
+        CKA_KEY_TYPE,
+        CKA_VALUE_LEN,
+        CKA_ENCRYPT,
+        CKA_DECRYPT,
+        CKA_EXTRACTABLE,
+        CKA_SENSITIVE,
+        CKA_ALWAYS_AUTHENTICATE,
+        CKA_ALLOWED_MECHANISMS,
+    ];
+    let values = attributes(&kinds)?;
+    let is = |at: usize, value: Value| values.get(at).is_some_and(|known| *known == Ok(value));
+    let reason = if !is(0, Value::Ulong(CKK_AES)) || !is(1, Value::Ulong(32)) {
+        Some("it is no AES-256 key")
+    } else if !is(2, Value::Bool(true)) || !is(3, Value::Bool(true)) {
+        Some("it may not encrypt and decrypt")
+    } else if !is(4, Value::Bool(false)) || !is(5, Value::Bool(true)) {
+        Some("it can leave the token (CKA_EXTRACTABLE)")
+    } else if is(6, Value::Bool(true)) {
+        Some("it asks for the password at each use (CKA_ALWAYS_AUTHENTICATE)")
+    } else if !work::allows_gcm(values.last()) {
+        Some("its CKA_ALLOWED_MECHANISMS lack CKM_AES_GCM")
+    } else {
+        None
+    };
+    if let Some(reason) = reason {
+        return Ok(Some((reason, "leave out --key, and a new one is made.".into())));
+    }
+    let dates = || {
+        format!(
+            "`strongroom key set-validity {} --from DATE --until DATE` changes its dates.",
+            names::argument(name)
+        )
+    };
+    Ok(match state::state_of(&attributes(&state::STATE)?, state::day(0)) {
+        "suspended" => Some(("it is suspended", state::suspension_advice(name))),
+        "not yet valid" => Some(("it is not valid yet", dates())),
+        "expired" => Some(("its last day is over", dates())),
+        _ => None,
+    })
+}
+
+fn add_key(context: &mut Context, store: &str, key_id: &str, existing: Option<&str>) -> Outcome {
+    let view = view(context)?;
+    let store = found(&view, store)?;
+    if view.listed(&store, key_id)?.is_some() {
+        return Err(Failure::new(format!("The key store {} has a key {key_id} already.", store.name)));
+    }
+    let key = match existing {
+        Some(name) => {
+            let key = view.secret_key(name)?;
+            if let Some((reason, next)) = misfit(&view, key, name)? {
+                return Err(Failure::new(format!("{name} cannot be a key of KMS: {reason}.")).next(next));
+            }
+            key
+        }
+        None => {
+            let mut template = vec![text(CKA_LABEL, key_id), (CKA_VALUE_LEN, Value::Ulong(32))];
+            let flags = [
+                (CKA_TOKEN, true),
+                (CKA_PRIVATE, true),
+                (CKA_SENSITIVE, true),
+                (CKA_EXTRACTABLE, false),
+                (CKA_ENCRYPT, true),
+                (CKA_DECRYPT, true),
+                (CKA_WRAP, false),
+                (CKA_UNWRAP, false),
+                (CKA_SIGN, false),
+                (CKA_VERIFY, false),
+                (CKA_DERIVE, false),
+            ];
+            template.extend(flags.map(|(kind, value)| (kind, Value::Bool(value))));
+            view.make_key(template)?
+        }
+    };
+    let id = view.add_key(&store, key_id, key)?;
+    let name = &store.name;
+    Ok(Answer::done(
+        format!("KMS can use the key {key_id} of the key store {name}."),
+        json!({ "store": name, "key_id": key_id, "id": id }),
+    ))
+}
+
+#[derive(Serialize)]
+struct Row {
+    store: String,
+    prefix: String,
+    region: String,
+    keys: Vec<String>,
+    credentials: Vec<String>,
+}
+
+fn list(view: &View) -> Outcome {
+    let row = |store: Store| {
+        let keys = view.keys(&store)?;
+        let Settings { prefix, region, credentials, .. } = store.settings;
+        Ok(Row { store: store.name, prefix, region, keys, credentials })
+    };
+    let rows = view.stores()?.into_iter().map(row).collect::<Result<Vec<_>, Error>>()?;
+    Ok(Answer::rows("key_stores", rows))
+}
+
+impl Run for Command {
+    fn run(&self, context: &mut Context) -> Outcome {
+        match self {
+            Command::Serve(serve) => serve.run(context),
+            Command::CreateStore { name, region, prefix, out, opens_sample_proxy } => {
+                let settings = Settings {
+                    prefix: prefix.as_ref().unwrap_or(name).clone(),
+                    region: region.clone(),
+                    opens_sample_proxy: *opens_sample_proxy,
+                    credentials: Vec::new(),
+                };
+                create(context, name, settings, out)
+            }
+            Command::RotateCredentials { store, out, end_old } => rotate(context, store, out, *end_old),
+            Command::AddKey { store, key_id, key } => add_key(context, store, key_id, key.as_deref()),
+            Command::RemoveKey { store, key_id } => {
+                let view = view(context)?;
+                let store = found(&view, store)?;
+                if !view.remove_key(&store, key_id)? {
+                    let name = &store.name;
+                    return Err(Failure::new(format!("The key store {name} has no key {key_id}."))
+                        .next("`strongroom kms list` shows its keys."));
+                }
+                let sentence = format!("KMS cannot use {key_id} any more. The key is still in the token.");
+                Ok(Answer::done(sentence, json!({ "store": store.name, "key_id": key_id })))
+            }
+            Command::List => list(&view(context)?),
+            Command::DeleteStore { store } => {
+                let view = view(context)?;
+                let store = found(&view, store)?;
+                view.delete_store(&store)?;
+                let sentence =
+                    format!("The key store {} is deleted. Its keys are still in the token.", store.name);
+                Ok(Answer::done(sentence, json!({ "store": store.name })))
+            }
+        }
+    }
+}

@@ -1,0 +1,44 @@
+//! Credentials by which KMS signs its requests, and the file in which it gets them.
+
+use crate::draft::{Contents, write_new};
+use crate::output::Failure;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::json;
+use std::path::Path;
+use strongroom_base::error::Result;
+use strongroom_crypto::{Secret, random};
+use zeroize::Zeroizing;
+
+pub struct Credentials {
+    /// 20 characters of A-Z and 2-7.
+    pub access_key_id: String,
+    /// 32 random bytes in Base64.
+    pub secret: Secret,
+}
+
+impl Credentials {
+    pub fn new() -> Result<Credentials> {
+        const LETTERS: &[u8; 32] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567";
+        let mut id = [0; 20];
+        random::fill(&mut id)?;
+        let letter = |byte: &u8| char::from(LETTERS[usize::from(byte % 32)]);
+        let secret = Zeroizing::new(STANDARD.encode(&*Secret::random(32)?));
+        Ok(Credentials { access_key_id: id.iter().map(letter).collect(), secret: secret.as_bytes().into() })
+    }
+
+    /// Writes the file that KMS's console takes. It never writes over another one.
+    pub fn write(&self, path: &Path, uri_path: &str) -> std::result::Result<(), Failure> {
+        let text = Zeroizing::new(
+            json!({
+                "XksProxyUriPath": uri_path,
+                "XksProxyAuthenticationCredential": {
+                    "AccessKeyId": self.access_key_id,
+                    "RawSecretAccessKey": String::from_utf8_lossy(&self.secret),
+                },
+            })
+            .to_string(),
+        );
+        write_new(path, Contents::Secret, text.as_bytes())
+    }
+}

@@ -1,0 +1,66 @@
+//! The unit file for systemd: port 443 without root, and passwords as credentials.
+
+use crate::context::Context;
+use crate::output::{Failure, notice};
+use crate::service::{
+    AFTER_NETWORK, UnitCommand, WALLS, begin, exec_start, hidden_folders, quoted, restart_exceptions,
+    seal_credentials, user_of_server,
+};
+use strongroom_model::config::{KmsConfig, SealConfig};
+
+/// The credential that has a user's password.
+pub fn credential(user: &str) -> String {
+    format!("kms-{user}")
+}
+
+pub fn text(context: &mut Context, config: &KmsConfig, command: &UnitCommand) -> Result<String, Failure> {
+    let slot = context.slot()?;
+    let owner = user_of_server(&slot.path)?;
+    warn_of_missing_settings(context, config);
+    let token = std::path::absolute(&slot.path).unwrap_or_else(|_| slot.path.clone());
+    let folder = token.parent().map(|folder| quoted(&format!("-{}", folder.display()))).unwrap_or_default();
+    let mut credentials = seal_credentials(std::slice::from_ref(&slot));
+    for user in config.users.iter().filter(|user| user.password_file.is_none()) {
+        let name = credential(&user.name);
+        SealConfig::credential(&name).map_err(|why| {
+            Failure::new(format!("systemd cannot hand over the password of {}: {why}.", user.name))
+                .next("name a password_file in [[kms.user]].")
+        })?;
+        let word = shlex::try_quote(&name).unwrap_or_default();
+        credentials += &format!("# systemd-creds encrypt --name={word} - /etc/credstore.encrypted/{word}\n");
+        credentials += &format!("LoadCredentialEncrypted={}\n", name.replace('%', "%%"));
+    }
+    let hidden = hidden_folders(context, command)?;
+    Ok(format!(
+        "[Unit]\nDescription=Strongroom: AWS KMS uses its keys\n{AFTER_NETWORK}{}\n\
+         [Service]\nType=notify\n{owner}ExecStart={}\n{credentials}\
+         Restart=always\nRestartSec=2\n\
+         # A restart does not help after a wrong configuration, and with a wrong password it would lock the user.\n{}\
+         # Port 443 without root.\n\
+         AmbientCapabilities=CAP_NET_BIND_SERVICE\nCapabilityBoundingSet=CAP_NET_BIND_SERVICE\n\
+         UMask=0077\nLimitNOFILE=100000\n\
+         ProtectSystem=strict\nReadWritePaths={folder}\n{hidden}\
+         RestrictAddressFamilies=AF_UNIX AF_INET AF_INET6\nRestrictSUIDSGID=yes\n{WALLS}\n\
+         [Install]\nWantedBy=multi-user.target\n",
+        begin(context)?,
+        exec_start(command.words()),
+        restart_exceptions(),
+    ))
+}
+
+/// Names what the service needs in order to start. The configuration may get it after the unit is printed.
+fn warn_of_missing_settings(context: &Context, config: &KmsConfig) {
+    if config.certificate.is_none() || config.private_key.is_none() {
+        notice(
+            "The service cannot start without `certificate` and `private_key`, in [kms] or as options."
+                .into(),
+        );
+    }
+    if config.users.is_empty() && context.options.identity.password_file.is_none() {
+        notice(
+            "The service cannot start without a password, and the unit gets none from the environment or the terminal. Add \
+             [[kms.user]] to the configuration or give --password-file, and print the unit again."
+                .into(),
+        );
+    }
+}

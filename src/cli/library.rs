@@ -1,0 +1,64 @@
+//! `strongroom install-library`: a command that came by `cargo install` contains the shared library, because Cargo
+//! installs programs only.
+
+use crate::Run;
+use crate::context::Context;
+use crate::draft::Draft;
+use crate::output::{Answer, Failure, Outcome};
+use rustix::process::geteuid;
+use serde_json::json;
+use std::fs::Permissions;
+use std::io::Write;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use strongroom_model::config::base;
+
+#[cfg(not(strongroom_workspace))]
+const LIBRARY: Option<&[u8]> = Some(include_bytes!(env!("LIBRARY")));
+#[cfg(strongroom_workspace)]
+const LIBRARY: Option<&[u8]> = None;
+
+/// Put the PKCS#11 library where programs find it, if `cargo install` made this command.
+#[derive(clap::Args)]
+pub struct InstallLibrary {
+    /// Install below this folder. Default: /usr/local for root, ~/.local for others.
+    #[arg(long, value_name = "FOLDER")]
+    prefix: Option<PathBuf>,
+}
+
+impl Run for InstallLibrary {
+    fn run(&self, _: &mut Context) -> Outcome {
+        let library = LIBRARY.ok_or_else(|| {
+            Failure::new("This command came with the library as a file of its own.")
+                .next("`strongroom doctor` says where the library is.")
+        })?;
+        let usual = match geteuid().is_root() {
+            true => PathBuf::from("/usr/local"),
+            false => std::env::home_dir().unwrap_or_default().join(".local"),
+        };
+        let prefix = std::path::absolute(self.prefix.as_ref().unwrap_or(&usual)).unwrap_or(usual);
+        let path = prefix.join("lib/pkcs11/libstrongroom.so");
+        // The only folders where p11-kit looks for modules: one for everybody, and one of each user.
+        let modules = match prefix.starts_with("/usr") {
+            true => PathBuf::from("/etc/pkcs11/modules"),
+            false => base("XDG_CONFIG_HOME", ".config").unwrap_or_default().join("pkcs11/modules"),
+        };
+        write(&path, library)?;
+        write(&modules.join("strongroom.module"), format!("module: {}\n", path.display()).as_bytes())?;
+        let path = path.display().to_string();
+        Ok(Answer::done(format!("The PKCS#11 library is installed: {path}"), json!({ "library": path })))
+    }
+}
+
+fn write(path: &Path, contents: &[u8]) -> Result<(), Failure> {
+    let written = || -> std::io::Result<()> {
+        std::fs::create_dir_all(path.parent().unwrap_or(Path::new("/")))?;
+        let mut draft = Draft::new(path)?;
+        draft.write_all(contents)?;
+        draft.keep()?;
+        std::fs::set_permissions(path, Permissions::from_mode(0o644))
+    };
+    written().map_err(|error| {
+        Failure::new(format!("{}: {error}.", path.display())).next("--prefix names another folder.")
+    })
+}

@@ -1,0 +1,193 @@
+//! A login that lasts for a while in the terminal that asked for it (`strongroom login`).
+//!
+//! A process of its own holds the password, in guarded memory, and gives it only to programs of the same account in the same
+//! terminal session. It ends after its time, when the session's first process ends, and at `strongroom logout`. Nothing is
+//! written into a file: the process listens at an abstract socket, which goes with it.
+
+use crate::identity::Held;
+use crate::output::Failure;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::net::sockopt::{Timeout, set_socket_timeout, socket_peercred};
+use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with};
+use rustix::process::{DumpableBehavior, geteuid, set_dumpable_behavior};
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::os::fd::AsFd;
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
+use std::os::unix::process::CommandExt;
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant, SystemTime};
+use strongroom_base::format::hex;
+use strongroom_crypto::{Hash, Secret};
+
+/// How long either side waits for the other.
+const PATIENCE: Duration = Duration::from_secs(2);
+/// How long a full queue of connections is waited for. The holder's own queue is never full for long.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// What a program asks for.
+const GIVE: u8 = b'?';
+const END: u8 = b'x';
+
+/// A terminal session: the number of its first process, and when that started. A later process with the same number is
+/// another one.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Session {
+    leader: u32,
+    started: u64,
+}
+
+/// The fields of /proc/PID/stat behind the program's name, which may contain anything.
+fn stat(process: u32) -> Option<Vec<u64>> {
+    let text = std::fs::read_to_string(format!("/proc/{process}/stat")).ok()?;
+    let fields = text.rsplit_once(')')?.1.split_whitespace().skip(1);
+    Some(fields.map(|field| field.parse().unwrap_or_default()).collect())
+}
+
+impl Session {
+    /// The session of a process. `None` if its first process has ended.
+    fn of(process: u32) -> Option<Session> {
+        let leader = u32::try_from(*stat(process)?.get(2)?).ok().filter(|leader| *leader > 0)?;
+        Some(Session { leader, started: *stat(leader)?.get(18)? })
+    }
+
+    fn own() -> Option<Session> {
+        Session::of(std::process::id())
+    }
+
+    /// Whether the other end is a process of this account and this session.
+    fn has(self, stream: &UnixStream) -> bool {
+        socket_peercred(stream).is_ok_and(|other| {
+            let process = other.pid.as_raw_nonzero().get().unsigned_abs();
+            other.uid == geteuid() && Session::of(process) == Some(self)
+        })
+    }
+
+    /// Where the login for a token is held.
+    fn address(self, token: &str) -> io::Result<SocketAddr> {
+        let (account, Session { leader, started }) = (geteuid().as_raw(), self);
+        let token = hex(&Hash::Sha256.digest(token.as_bytes())[..16]);
+        SocketAddr::from_abstract_name(format!("strongroom-login-{account}-{leader}-{started}-{token}"))
+    }
+}
+
+/// Any account can take the name of an abstract socket, and never accept a connection. So this does not wait long.
+fn connect_briefly(address: &SocketAddr) -> io::Result<UnixStream> {
+    let name = SocketAddrUnix::new_abstract_name(address.as_abstract_name().unwrap_or_default())?;
+    let socket = socket_with(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
+    set_socket_timeout(&socket, Timeout::Send, Some(CONNECT_TIMEOUT))?;
+    connect(&socket, &name)?;
+    Ok(socket.into())
+}
+
+/// The process that holds the login for a token, if there is one.
+fn holder(token: &str) -> Option<UnixStream> {
+    let session = Session::own()?;
+    let stream = connect_briefly(&session.address(token).ok()?).ok()?;
+    stream.set_read_timeout(Some(PATIENCE)).ok()?;
+    session.has(&stream).then_some(stream)
+}
+
+/// The login that this terminal has for a token.
+pub fn held(token: &str) -> Option<Held> {
+    let mut stream = holder(token)?;
+    stream.write_all(&[GIVE]).ok()?;
+    let answer = received(stream).ok()?;
+    let end = answer.iter().position(|byte| *byte == b'\n')?;
+    let name = String::from_utf8(answer[..end].to_vec()).ok()?;
+    Some(Held { name, password: Secret::from(&answer[end + 1..]) })
+}
+
+/// Reads to the end, into guarded memory only.
+fn received(mut from: impl Read) -> io::Result<Secret> {
+    let (mut all, mut length) = (Secret::zeroed(4096), 0);
+    loop {
+        match from.read(&mut all[length..])? {
+            0 => break,
+            many => length += many,
+        }
+    }
+    all.truncate(length);
+    Ok(all)
+}
+
+/// Ends the login that this terminal has for a token. Returns whether there was one.
+pub fn end(token: &str) -> bool {
+    let Some(mut stream) = holder(token) else { return false };
+    // The other end closes after its socket is free again.
+    stream.write_all(&[END]).and_then(|()| received(stream)).is_ok()
+}
+
+/// Starts the process that holds a login for this terminal.
+pub fn hold(token: &str, login: &Held, time: Duration) -> Result<(), Failure> {
+    let instead = "set STRONGROOM_PASSWORD, or use `strongroom interactive`.";
+    if Session::own().is_none() {
+        let why = "The login cannot be held for this terminal: its first process has ended, or is outside of this container.";
+        return Err(Failure::new(why).next(instead));
+    }
+    end(token);
+    let text = Secret::from([login.name.as_bytes(), b"\n", &login.password].concat());
+    let started = || {
+        let mut child = Command::new("/proc/self/exe")
+            .arg0("strongroom")
+            .args(["login", "--hold", token, "--for", &format!("{}s", time.as_secs())])
+            .env_clear()
+            .current_dir("/")
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::null())
+            // Control-C is for the command in the foreground.
+            .process_group(0)
+            .spawn()?;
+        if let Some(mut input) = child.stdin.take() {
+            input.write_all(&text)?;
+        }
+        // It says one byte when programs can ask for the login.
+        child.stdout.take().map_or(Ok(()), |mut output| output.read_exact(&mut [0]))
+    };
+    started().map_err(|error: io::Error| {
+        let why = match error.kind() {
+            io::ErrorKind::UnexpectedEof => {
+                "its socket cannot be made; another process may have taken the name".into()
+            }
+            _ => error.to_string(),
+        };
+        Failure::new(format!("The login cannot be held for this terminal: {why}.")).next(instead)
+    })
+}
+
+/// Holds a login until its end. This is the process that [`hold`] starts.
+pub fn serve(token: &str, time: Duration) -> io::Result<()> {
+    let (begun, until) = (Instant::now(), SystemTime::now() + time);
+    // Other programs of this account can neither trace this process nor read its memory.
+    set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
+    // Rust's own standard input would keep a copy.
+    let login = received(File::from(io::stdin().as_fd().try_clone_to_owned()?))?;
+    let session = Session::own().ok_or(io::ErrorKind::NotFound)?;
+    let listener = UnixListener::bind_addr(&session.address(token)?)?;
+    io::stdout().write_all(b"+")?;
+    io::stdout().flush()?;
+    let second = Timespec { tv_sec: 1, tv_nsec: 0 };
+    // One clock stands still while the machine sleeps, and the other may be set back.
+    while begun.elapsed() < time && SystemTime::now() < until && Session::own() == Some(session) {
+        if poll(&mut [PollFd::new(&listener, PollFlags::IN)], Some(&second))? == 0 {
+            continue;
+        }
+        let (mut stream, _) = listener.accept()?;
+        if !session.has(&stream) || stream.set_read_timeout(Some(PATIENCE)).is_err() {
+            continue;
+        }
+        let mut asked = [0];
+        match stream.read_exact(&mut asked).map(|()| asked[0]) {
+            // One that does not read has left.
+            Ok(GIVE) => drop(stream.write_all(&login)),
+            Ok(END) => {
+                drop(listener);
+                break;
+            }
+            _ => {}
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,296 @@
+//! The `strongroom` command: one file per command group, over `session` and `token`; never through
+//! `ffi`.
+//!
+//! To add a group: a file with its commands and `impl Run`, a `mod` line, and a row in `commands!`
+//! below. A command answers a value (`output::Answer`), which is shown as a table or as JSON, or a
+//! sentence that says what to do next (`output::Failure`). It asks its `Context` for the token and for
+//! who is acting, and prints nothing by itself.
+//!
+//! On Windows the command is only a client of a token on other hosts. What needs a token's file has `#[cfg(unix)]`, and
+//! `windows/` has what is different there.
+
+// What only Linux's commands call is unused there.
+#![cfg_attr(windows, allow(dead_code))]
+
+#[cfg(unix)]
+mod agent;
+mod ask;
+#[cfg(unix)]
+mod audit;
+#[cfg(unix)]
+mod backup;
+#[cfg(unix)]
+mod bench;
+mod certificate;
+#[cfg(unix)]
+mod clone;
+#[cfg(unix)]
+mod closed;
+#[cfg(unix)]
+mod cluster;
+#[cfg(unix)]
+mod completion;
+mod context;
+mod crypto;
+mod doctor;
+mod draft;
+mod enroll;
+mod expiring;
+mod explain;
+#[cfg(unix)]
+mod generate;
+mod hosts;
+mod identity;
+mod ignored;
+#[cfg(unix)]
+mod init;
+#[cfg(unix)]
+mod interactive;
+mod key;
+#[cfg(unix)]
+mod kms;
+#[cfg(unix)]
+mod library;
+#[cfg(unix)]
+mod login;
+mod meant;
+mod mechanism;
+#[cfg(unix)]
+mod members;
+mod output;
+mod parameters;
+mod pem;
+mod progress;
+#[cfg(unix)]
+mod replicate;
+#[cfg(unix)]
+mod reset;
+#[cfg(unix)]
+mod seal;
+#[cfg_attr(windows, path = "windows/serve.rs")]
+mod serve;
+#[cfg(unix)]
+mod service;
+mod slot;
+mod status;
+#[cfg_attr(windows, path = "windows/system.rs")]
+mod system;
+#[cfg(unix)]
+mod token;
+#[cfg(unix)]
+mod user;
+#[cfg(windows)]
+mod windows;
+#[cfg(unix)]
+mod wording;
+
+use clap::{CommandFactory, FromArgMatches, Parser};
+use context::{Context, Options};
+use ignored::CommandLine;
+use output::Outcome;
+use std::ffi::OsString;
+use std::mem::ManuallyDrop;
+use std::process::ExitCode;
+
+/// Manage a Strongroom token: its users, keys, certificates and backups.
+#[derive(Parser)]
+#[command(version, name = "strongroom", arg_required_else_help = true)]
+#[cfg_attr(
+    windows,
+    command(bin_name = "strongroom", about = "Use keys of a Strongroom token on other hosts.")
+)]
+pub struct Arguments {
+    #[command(flatten)]
+    options: Options,
+    #[command(subcommand)]
+    command: Command,
+    #[arg(skip)]
+    line: CommandLine,
+}
+
+impl Arguments {
+    /// Parses a command line that begins with the program's name.
+    fn from_words(
+        description: &mut clap::Command,
+        words: impl IntoIterator<Item = impl Into<OsString>>,
+    ) -> Result<Arguments, clap::Error> {
+        let mut words: Vec<OsString> = words.into_iter().map(Into::into).collect();
+        let parsed = description.try_get_matches_from_mut(&words).and_then(|mut matches| {
+            let line = CommandLine::new(description, &matches);
+            if !line.misplaced.is_empty() {
+                // `key import --label a pem FILE` means `key import pem FILE --label a`.
+                let end = words.iter().position(|word| word == "--").unwrap_or(words.len());
+                words.splice(end..end, line.misplaced.iter().cloned());
+                matches = description.try_get_matches_from_mut(&words)?;
+            }
+            Ok(Arguments { line, ..Arguments::from_arg_matches_mut(&mut matches)? })
+        });
+        parsed.map_err(|error| error.format(description))
+    }
+
+    /// Runs the command, and adds the warnings that several commands share.
+    fn execute(&self, context: &mut Context) -> Outcome {
+        ignored::begin(&self.line);
+        let outcome = self.command.run(context);
+        context.check_durability();
+        ignored::report();
+        #[cfg(unix)]
+        let outcome =
+            outcome.map(|answer| members::versions::warn_after(&self.line.command, context, answer));
+        outcome
+    }
+}
+
+/// What every command can do.
+pub trait Run {
+    fn run(&self, context: &mut Context) -> Outcome;
+}
+
+macro_rules! commands {
+    ($($(#[$meta:meta])* $name:ident($group:ty) $(if $system:ident)?,)*) => {
+        // There is only one value of this type, so its size does not matter.
+        #[allow(clippy::large_enum_variant)]
+        #[derive(clap::Subcommand)]
+        pub enum Command { $($(#[cfg($system)])? $(#[$meta])* $name($group),)* }
+
+        impl Run for Command {
+            fn run(&self, context: &mut Context) -> Outcome {
+                match self { $($(#[cfg($system)])? Command::$name(group) => group.run(context),)* }
+            }
+        }
+    };
+}
+
+commands! {
+    /// Make a token with an officer and a user, and say what to do first.
+    Init(init::Init) if unix,
+    /// Show what the token is and what state it is in.
+    Status(status::Status),
+    /// Check every record of the token's file.
+    Verify(token::Verify) if unix,
+    /// Keep one token on several hosts.
+    #[command(subcommand)]
+    Cluster(cluster::Command) if unix,
+    /// Synchronise this host's token with the cluster's other members.
+    Agent(agent::Agent) if unix,
+    /// Keep keys out of the programs that use them: answer programs over a socket, or on other machines.
+    Serve(serve::Serve) if unix,
+    /// Look at the hosts that have the token.
+    #[command(subcommand)]
+    Serve(serve::Command) if windows,
+    /// Make this machine a client of a token on other hosts.
+    Enroll(enroll::Enroll),
+    /// Let AWS KMS use keys of the token.
+    #[command(subcommand)]
+    Kms(kms::Command) if unix,
+    /// Users and officers, their passwords and locks.
+    #[command(subcommand)]
+    User(user::Command) if unix,
+    /// Make, import, share, rotate and delete keys.
+    #[command(subcommand)]
+    Key(key::Command),
+    /// Make, sign, import and show certificates.
+    #[command(subcommand)]
+    Certificate(certificate::Command),
+    /// Reset a user's password by several officers together (reset policy `quorum`).
+    #[command(subcommand)]
+    Reset(reset::Command) if unix,
+    /// Manage what opens the token's file: key files, credentials, passphrases.
+    #[command(subcommand)]
+    Seal(seal::Command) if unix,
+    /// Log in once for several commands, for a while in this terminal.
+    Login(login::LogIn) if unix,
+    /// End the login of this terminal, or of the interactive mode.
+    Logout(login::LogOut) if unix,
+    /// Sign, verify, encrypt, decrypt and hash.
+    #[command(subcommand)]
+    Crypto(crypto::Command),
+    /// Read, export and verify the audit log.
+    #[command(subcommand)]
+    Audit(audit::Command) if unix,
+    /// Make encrypted backups of the token, and restore them.
+    #[command(subcommand)]
+    Backup(backup::Command) if unix,
+    /// List, rename and share the configured tokens.
+    #[command(subcommand)]
+    Slot(slot::Command) if unix,
+    /// List the configured tokens.
+    #[command(subcommand)]
+    Slot(slot::Command) if windows,
+    /// List the algorithms that the token has (PKCS#11 mechanisms).
+    #[command(subcommand)]
+    Mechanism(mechanism::Command),
+    /// Check the installation, its files and its programs, and say what is wrong.
+    Doctor(doctor::Doctor),
+    /// List the certificates, keys and clients that expire soon; exits with 3 if any needs renewing.
+    Expiring(expiring::Expiring),
+    /// Measure how much this token does in a second, with keys that it makes and destroys.
+    Bench(bench::Bench) if unix,
+    /// Explain a PKCS#11 error, and what to do about it.
+    Explain(explain::Explain),
+    /// Open a prompt with history and completion; a login lasts until logout.
+    Interactive(interactive::Interactive) if unix,
+    /// Print the completions for a shell.
+    Completions(generate::Completions) if unix,
+    /// Print the manual page, or write all of them into a folder.
+    Man(generate::Man) if unix,
+    /// Put the PKCS#11 library where programs find it, after `cargo install`.
+    InstallLibrary(library::InstallLibrary) if unix,
+    /// Let Windows' programs use keys of the token: the provider, certificates, the password.
+    #[command(subcommand)]
+    Windows(windows::Command) if windows,
+}
+
+fn main() -> ExitCode {
+    #[cfg(unix)]
+    strongroom_replication::register();
+    output::collect_reasons();
+    #[cfg(unix)]
+    completion::answer();
+    // Clap's errors are shown as JSON, too, and then there are no parsed options to ask.
+    let json = std::env::args_os().any(|word| word == "--json");
+    // Never freed: the heap wipes what it takes back, and that would take as long as a short command.
+    let mut description = ManuallyDrop::new(Arguments::command());
+    match Arguments::from_words(&mut description, std::env::args_os()) {
+        Ok(arguments) => {
+            output::name_token(arguments.options.config.as_deref(), arguments.options.slot);
+            let mut context = Context::new(arguments.options.clone());
+            let outcome = arguments.execute(&mut context);
+            context.close();
+            output::show(&outcome, context.options.json)
+        }
+        Err(error) => {
+            let line = std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned());
+            output::show_usage(error, &line.collect::<Vec<_>>(), json)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Adds each command and argument below `command` that has no help text.
+    fn without_help(command: &clap::Command, path: &str, found: &mut Vec<String>) {
+        let path = format!("{path} {}", command.get_name());
+        if command.get_about().is_none() {
+            found.push(path.clone());
+        }
+        let is_silent =
+            |argument: &&clap::Arg| argument.get_help().is_none_or(|help| help.to_string().starts_with('['));
+        found.extend(
+            command
+                .get_arguments()
+                .filter(is_silent)
+                .map(|argument| format!("{path}: {}", argument.get_id())),
+        );
+        command.get_subcommands().for_each(|command| without_help(command, &path, found));
+    }
+
+    #[test]
+    fn everything_that_can_be_typed_has_a_help_text() {
+        let mut found = Vec::new();
+        without_help(&Arguments::command(), "", &mut found);
+        assert!(found.is_empty(), "{}", found.join("\n"));
+    }
+}

@@ -1,0 +1,144 @@
+//! `strongroom mechanism`.
+
+use crate::Run;
+use crate::context::Context;
+use crate::output::{Answer, Failure, Outcome};
+use cryptoki_sys::*;
+use serde::Serialize;
+use strongroom_model::mechanism::{Mechanism, all, table};
+
+#[derive(clap::Subcommand)]
+pub enum Command {
+    /// Every mechanism and what it can do.
+    List {
+        /// As the table of docs/reference/mechanisms.md.
+        #[arg(long)]
+        markdown: bool,
+    },
+    /// One mechanism.
+    Info {
+        /// Its name, with or without CKM_.
+        name: String,
+    },
+}
+
+#[derive(Serialize)]
+struct Row {
+    mechanism: &'static str,
+    number: String,
+    can: String,
+    key_sizes: String,
+    fips_approved: bool,
+    /// The switch that has to be on for the mechanism to be there, or to wrap.
+    needs: String,
+}
+
+#[derive(Serialize)]
+struct Info {
+    #[serde(flatten)]
+    row: Row,
+    /// Types of the keys that the mechanism uses or makes.
+    key_types: Vec<&'static str>,
+}
+
+impl From<&'static Mechanism> for Row {
+    fn from(row: &'static Mechanism) -> Row {
+        Row {
+            mechanism: row.name,
+            number: format!("{:#x}", row.id),
+            can: table::abilities(row),
+            key_sizes: table::sizes(row),
+            fips_approved: row.approved,
+            needs: table::needs(row),
+        }
+    }
+}
+
+/// The words for key types in `key list --filter` and `key info`.
+const KEY_TYPES: [(&str, u64); 31] = [
+    ("rsa", CKK_RSA),
+    ("ec", CKK_EC),
+    ("ed25519", CKK_EC_EDWARDS),
+    ("x25519", CKK_EC_MONTGOMERY),
+    ("dh", CKK_DH),
+    ("ml-dsa", CKK_ML_DSA),
+    ("slh-dsa", CKK_SLH_DSA),
+    ("ml-kem", CKK_ML_KEM),
+    ("hss", CKK_HSS),
+    ("aes", CKK_AES),
+    ("aes-xts", CKK_AES_XTS),
+    ("des3", CKK_DES3),
+    ("chacha20", CKK_CHACHA20),
+    ("generic-secret", CKK_GENERIC_SECRET),
+    ("hkdf", CKK_HKDF),
+    ("sha1-hmac", CKK_SHA_1_HMAC),
+    ("sha224-hmac", CKK_SHA224_HMAC),
+    ("sha256-hmac", CKK_SHA256_HMAC),
+    ("sha384-hmac", CKK_SHA384_HMAC),
+    ("sha512-hmac", CKK_SHA512_HMAC),
+    ("sha512-224-hmac", CKK_SHA512_224_HMAC),
+    ("sha512-256-hmac", CKK_SHA512_256_HMAC),
+    ("sha512-t-hmac", CKK_SHA512_T_HMAC),
+    ("sha3-224-hmac", CKK_SHA3_224_HMAC),
+    ("sha3-256-hmac", CKK_SHA3_256_HMAC),
+    ("sha3-384-hmac", CKK_SHA3_384_HMAC),
+    ("sha3-512-hmac", CKK_SHA3_512_HMAC),
+    ("blake2b-160-hmac", CKK_BLAKE2B_160_HMAC),
+    ("blake2b-256-hmac", CKK_BLAKE2B_256_HMAC),
+    ("blake2b-384-hmac", CKK_BLAKE2B_384_HMAC),
+    ("blake2b-512-hmac", CKK_BLAKE2B_512_HMAC),
+];
+
+/// The words for the larger curve of key types that have two.
+const LARGER: [(&str, u64); 2] = [("ed448", CKK_EC_EDWARDS), ("x448", CKK_EC_MONTGOMERY)];
+
+/// The words for a key type; the larger curve comes last.
+pub fn key_types(number: u64) -> impl DoubleEndedIterator<Item = &'static str> {
+    let words = KEY_TYPES.iter().chain(&LARGER).filter(move |(_, known)| *known == number);
+    words.map(|(word, _)| *word)
+}
+
+/// The key type that one of the words of [`key_types`] names, in either case.
+pub fn key_type(word: &str) -> Option<u64> {
+    let found = KEY_TYPES.iter().chain(&LARGER).find(|(known, _)| known.eq_ignore_ascii_case(word));
+    found.map(|(_, number)| *number)
+}
+
+/// The mechanism with this name or number: `CKM_SHA256`, `sha256`, `rsa-pkcs-pss`, `0x250`.
+pub fn named(name: &str) -> Result<&'static Mechanism, Failure> {
+    let plain =
+        |name: &str| name.to_ascii_lowercase().replace('-', "_").trim_start_matches("ckm_").to_owned();
+    let number = name.strip_prefix("0x").and_then(|digits| u64::from_str_radix(digits, 16).ok());
+    let found = all().find(|row| plain(row.name) == plain(name) || Some(row.id) == number);
+    found.ok_or_else(|| {
+        Failure::new(format!("There is no mechanism {name}.")).next("`strongroom mechanism list` shows them.")
+    })
+}
+
+impl Run for Command {
+    fn run(&self, _: &mut Context) -> Outcome {
+        match self {
+            Command::List { markdown: true } => Ok(Answer::text(table::markdown())),
+            Command::List { markdown: false } => {
+                Ok(Answer::rows("mechanisms", all().map(Row::from).collect()))
+            }
+            Command::Info { name } => {
+                let found = named(name)?;
+                let key_types = found.keys.iter().flat_map(|number| key_types(*number)).collect();
+                Ok(Answer::record(Info { row: found.into(), key_types }))
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_key_type_has_a_word() {
+        for number in all().flat_map(|row| row.keys) {
+            assert!(key_types(*number).next().is_some(), "{number:#x}");
+        }
+    }
+}

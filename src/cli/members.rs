@@ -1,0 +1,364 @@
+//! `strongroom cluster init|join|approve|list`: hosts whose tokens hold the same. Files below `members/` have the
+//! other commands: `remove` and `rotate` (`epochs`), `status` (with `report`), `verify` and `resync` (`records`).
+
+mod epochs;
+mod records;
+mod report;
+mod status;
+pub mod versions;
+
+use crate::Run;
+use crate::context::Context;
+use crate::output::{Answer, Failure, Outcome, tell};
+use crate::progress::Progress;
+use serde::Serialize;
+use serde_json::json;
+use std::io::{BufRead, Write};
+use std::time::Duration;
+use strongroom_base::error::Error;
+use strongroom_model::Id;
+use strongroom_model::config::ClusterConfig;
+use strongroom_replication::status::Observer;
+use strongroom_replication::{Stop, join};
+use strongroom_token::{JoinRequest, Joined, Joining};
+
+#[derive(clap::Subcommand)]
+pub enum Command {
+    /// Make this token the first member of a cluster. Needs an officer.
+    Init {
+        /// This host's name among the members [default: the host's].
+        #[arg(long)]
+        name: Option<String>,
+    },
+    /// Bring a cluster's token to this host, which has none yet. An officer on a member approves it.
+    ///
+    /// Waits for the approval. Then the code that `cluster approve` showed is asked for, or read from
+    /// standard input: without it, somebody else may have answered.
+    Join {
+        /// This host's name among the members [default: the host's].
+        #[arg(long)]
+        name: Option<String>,
+        /// How long to wait for the approval, in seconds.
+        #[arg(long, default_value_t = 900, value_name = "SECONDS")]
+        wait: u64,
+    },
+    /// Let a host join, which gets all that the token holds. Needs an officer.
+    Approve {
+        /// As `cluster join` (or `clone`) shows it on the new host: compare all of it.
+        fingerprint: String,
+        /// The host asks by `cluster clone`: it takes a copy of everything to a cluster of its own, and is no member
+        /// of this one.
+        #[arg(long)]
+        as_clone: bool,
+    },
+    /// Take a host out of the cluster. Needs an officer, on a member that stays.
+    ///
+    /// What it writes is refused from then on, and a new epoch begins: nothing written later opens with what it has.
+    /// It keeps its own copy of what there was, and serves on alone.
+    Remove {
+        /// Its name or id, as `cluster list` shows it.
+        #[arg(value_name = "MEMBER")]
+        member: String,
+    },
+    /// Begin a new epoch: new keys for all that the members send each other. Needs an officer.
+    Rotate,
+    /// The members, and hosts that ask to join. Needs no login.
+    List,
+    /// How the members do: who has what, and who lags behind. Needs no login.
+    ///
+    /// REVISION: up to which revision of etcd the member has everything; LAG: how many it lacks, and how long ago it was in
+    /// step. DIGEST: whether its records are the same as here. OUTBOX: records that etcd does not have yet. EPOCH grows when a
+    /// host is removed. REFUSED: values in etcd that the member did not accept.
+    Status(status::Status),
+    /// Compare this host's records with etcd's, one by one, and its digest with each member's. Needs no login.
+    Verify(records::Verify),
+    /// Read everything from etcd again, and send what it lacks. Needs no login.
+    Resync(records::Resync),
+}
+
+impl Run for Command {
+    fn run(&self, context: &mut Context) -> Outcome {
+        match self {
+            Command::Init { name } => init(context, name.clone()),
+            Command::Join { name, wait } => ask_to_join(context, name.clone(), *wait),
+            Command::Approve { fingerprint, as_clone } => approve(context, fingerprint, *as_clone),
+            Command::Remove { member } => epochs::remove(context, member),
+            Command::Rotate => epochs::rotate(context),
+            Command::List => list(context),
+            Command::Status(status) => status.run(context),
+            Command::Verify(verify) => verify.run(context),
+            Command::Resync(resync) => resync.run(context),
+        }
+    }
+}
+
+/// How to reach the etcd that the configuration names for this slot.
+pub fn engine(context: &mut Context) -> Result<ClusterConfig, Failure> {
+    context.slot()?.cluster.ok_or_else(|| {
+        Failure::new("The configuration names no etcd for this slot.").next(
+            "write [slot.cluster] with endpoints, ca, certificate and key; docs/configuration.md has an example.",
+        )
+    })
+}
+
+/// The failure for an error of etcd or of this host.
+pub fn stopped(what: &str, stop: Stop) -> Failure {
+    match stop {
+        Stop::Host(error) => Failure::new(what).because(error.cause()).next(error.remedy()),
+        Stop::Engine(fault) => Failure::new(what)
+            .because(fault)
+            .next("look at [slot.cluster] in the configuration, and at etcd."),
+        Stop::Removed | Stop::Stranger(_) | Stop::WrongEpoch(..) | Stop::WrongCluster(_) => {
+            Failure::new(what).because(stop)
+        }
+    }
+}
+
+fn no_member(error: Error) -> Failure {
+    match error {
+        Error::ActionProhibited => {
+            Failure::new("This token is no member of a cluster, or was removed from it.")
+                .next("`strongroom cluster init` makes it the first one.")
+        }
+        other => other.into(),
+    }
+}
+
+pub fn name_or_host(name: Option<String>) -> String {
+    let of_host = || std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+    name.unwrap_or_else(|| of_host().trim().to_owned())
+}
+
+pub fn bad_name(error: Error) -> Failure {
+    match error {
+        Error::ArgumentsBad => {
+            Failure::new("A host's name has 1 to 64 visible ASCII characters and no spaces.")
+                .next("choose one with --name.")
+        }
+        other => other.into(),
+    }
+}
+
+/// Fails if etcd has data of this token already, below the configured prefix: two clusters of one token never share
+/// a place.
+pub fn is_free(etcd: &ClusterConfig, token: Id) -> Result<(), Failure> {
+    let failed = |stop| stopped("Whether etcd has this token already is not known; nothing was made.", stop);
+    if !join::holds(etcd, token).map_err(failed)? {
+        return Ok(());
+    }
+    Err(Failure::new(format!(
+        "There is a cluster of this token below `{}` in this etcd already; nothing was made.",
+        etcd.prefix
+    ))
+    .next(
+        "give [slot.cluster] another `prefix`, or another etcd; or join that one: `strongroom cluster join`.",
+    ))
+}
+
+fn init(context: &mut Context, name: Option<String>) -> Outcome {
+    let (name, etcd) = (name_or_host(name), engine(context)?);
+    let officer = context.officer(false)?;
+    let token = context.ready_token()?;
+    if token.member_id()?.is_none() {
+        is_free(&etcd, token.id()?)?;
+    }
+    token.found_cluster(officer.access(), &name).map_err(|error| match error {
+        Error::ActionProhibited => Failure::new("This token is a member of a cluster already.")
+            .next("`strongroom cluster list` shows who is."),
+        other => bad_name(other),
+    })?;
+    let sentence = format!(
+        "{name} is the first member of a new cluster.\nNext: `strongroom agent` on this host, as a service; \
+         then `strongroom cluster join` on the others."
+    );
+    Ok(Answer::done(sentence, json!({ "name": name, "peer": token.member_id()?.map(|id| id.to_string()) })))
+}
+
+fn ask_to_join(context: &mut Context, name: Option<String>, wait: u64) -> Outcome {
+    let (slot, engine) = (context.slot()?, engine(context)?);
+    if context.token()?.path().exists() {
+        if is_half_joined(context)? {
+            return read_everything(context, &engine);
+        }
+        return Err(Failure::new(format!("There is a token already at {}.", slot.path.display()))
+            .next("nothing, if it is the cluster's; else give the slot another `path`."));
+    }
+    let joining = Joining::new(&name_or_host(name)).map_err(bad_name)?;
+    let joined = answered(&joining, &engine, wait, "")?;
+    if !joined.as_member() {
+        return Err(Failure::new(
+            "The officer approved a clone, and this host asks to join; nothing was made.",
+        )
+        .next("join again, and have it approved without --as-clone."));
+    }
+    wait_until_known(&joined, &engine, (joining.request.member.id, wait))?;
+    joined.make(&slot)?;
+    read_everything(context, &engine)
+}
+
+/// Whether an earlier `cluster join` made the token's file, but was interrupted before it had read all records.
+fn is_half_joined(context: &mut Context) -> Result<bool, Failure> {
+    let token = context.ready_token()?;
+    let is_member = token.member_id()?.is_some() && !token.was_removed()? && token.members()?.len() > 1;
+    Ok(is_member && strongroom_replication::measured(token)?.revision == 0)
+}
+
+/// Waits until the other members know this host: they would refuse its records otherwise.
+fn wait_until_known(
+    joined: &Joined<'_>,
+    etcd: &ClusterConfig,
+    (host, wait): (Id, u64),
+) -> Result<(), Failure> {
+    let failed = |stop| stopped("This host did not join; nothing was made.", stop);
+    let is_known = |patience| join::is_known(etcd, joined.token(), host, Duration::from_secs(patience));
+    if let Ok(true) = is_known(0) {
+        return Ok(());
+    }
+    tell(format_args!("Waiting until the member that approved this host has told the others.\n"));
+    if is_known(wait).map_err(failed)? {
+        return Ok(());
+    }
+    Err(Failure::new("The other members were not told of this host in time; nothing was made.")
+        .next("see that the agent runs on the member that approved it, then join again."))
+}
+
+/// The last step of joining: reads all records of the cluster.
+fn read_everything(context: &mut Context, engine: &ClusterConfig) -> Outcome {
+    let token = context.ready_token()?;
+    let mut progress = Progress::new("records");
+    let read = join::read_everything(token, engine, &mut |done, all| progress.at(done, all));
+    progress.end();
+    let what =
+        "This host joined, and could not read everything yet. The agent does, or the same command again.";
+    read.map_err(|stop| stopped(what, stop))?;
+    let (own, info) = (token.member_id()?, token.info()?);
+    let name = token.members()?.into_iter().find(|member| Some(member.id) == own);
+    let name = name.map(|member| member.name).unwrap_or_default();
+    let sentence = format!(
+        "{name} is a member of the cluster of token {} and has all it holds.\nNext: `strongroom agent` on this \
+         host, as a service, and a copy of its seal key in a safe place.",
+        info.serial
+    );
+    Ok(Answer::done(sentence, json!({ "name": name, "serial": info.serial })))
+}
+
+/// Shows this host's fingerprint, and waits until an officer of a member approves it with this option. The code
+/// that the officer reads out then proves that the answer came from that member.
+pub fn answered<'a>(
+    joining: &'a Joining,
+    etcd: &ClusterConfig,
+    wait: u64,
+    option: &str,
+) -> Result<Joined<'a>, Failure> {
+    let fingerprint = joining.request.fingerprint();
+    tell(format_args!("This host's fingerprint is\n\n    {fingerprint}\n\n"));
+    tell(format_args!(
+        "On a member, an officer compares it and runs `strongroom cluster approve {fingerprint}{option}`.\n"
+    ));
+    let failed = |stop| stopped("This host did not join; nothing was made.", stop);
+    let sealed = join::ask(etcd, &joining.request, Duration::from_secs(wait)).map_err(failed)?;
+    let sealed = sealed.ok_or_else(|| {
+        Failure::new("Nobody approved this host in time; nothing was made.")
+            .next("try again, with a longer --wait; the fingerprint will be another one.")
+    })?;
+    let foreign = || {
+        Failure::new("The answer is not from the cluster that was meant; nothing was made.")
+            .next("find out who wrote to etcd: somebody tried to give this host a token of his own.")
+    };
+    let joined = joining.open(&sealed).map_err(|_| foreign())?;
+    if !same(&asked_code()?, &joined.code()) {
+        return Err(foreign());
+    }
+    Ok(joined)
+}
+
+/// Asks for the code that the officer reads out.
+fn asked_code() -> Result<String, Failure> {
+    tell(format_args!("Approved. The code that `cluster approve` showed: "));
+    let _ = std::io::stderr().flush();
+    let mut line = String::new();
+    let read = std::io::stdin().lock().read_line(&mut line);
+    let none = || {
+        Failure::new("No code was given; nothing was made.").next("ask the officer for it, and join again.")
+    };
+    match read {
+        Ok(length) if length > 0 => Ok(line),
+        _ => Err(none()),
+    }
+}
+
+fn same(given: &str, wanted: &str) -> bool {
+    let digits = |text: &str| -> String {
+        text.chars().filter(|c| c.is_ascii_hexdigit()).map(|c| c.to_ascii_lowercase()).collect()
+    };
+    digits(given) == digits(wanted)
+}
+
+fn approve(context: &mut Context, fingerprint: &str, as_clone: bool) -> Outcome {
+    let engine = engine(context)?;
+    let officer = context.officer(false)?;
+    let failed = |stop| match stop {
+        Stop::Host(error @ Error::ActionProhibited) => no_member(error),
+        stop => stopped("The host was not let in yet; the same command again goes on from here.", stop),
+    };
+    let waiting = join::waiting(&engine).map_err(failed)?;
+    let token = context.ready_token()?;
+    // A host that was approved and has its answer no longer asks. It is found all the same, because its officer may
+    // have missed the code.
+    let approved = token.members()?.into_iter().map(JoinRequest::of);
+    let mut requests = waiting.into_iter().chain(approved);
+    let request = requests.find(|request| same(&request.fingerprint(), fingerprint));
+    let request = request.ok_or_else(|| {
+        Failure::new(format!("No host with the fingerprint {fingerprint} asks to join.")).next(
+            "`strongroom cluster join` must be waiting on it; `strongroom cluster list` shows who asks.",
+        )
+    })?;
+    // If the answer was lost, an approved host may get it again. A member that others have heard of has it already.
+    let here =
+        Observer::new(token, &engine).and_then(|mut observer| observer.look()).map_err(no_member)?.members;
+    if here.iter().any(|row| row.member.id == request.member.id && (row.this_host || row.status.is_some())) {
+        let name = &request.member.name;
+        return Err(Failure::new(format!("{name} is a member already; it gets nothing again.")).next(
+            "nothing: somebody left its old request in etcd. `strongroom cluster list` shows who asks.",
+        ));
+    }
+    let welcome = join::approve(token, &engine, officer.access(), (&request, as_clone)).map_err(failed)?;
+    let may = if as_clone { "make a clone" } else { "join" };
+    let sentence = format!(
+        "{} may {may}, and gets the seal key.\nOn the new host, this code is asked for: {}",
+        request.member.name, welcome.code
+    );
+    Ok(Answer::done(sentence, json!({ "name": request.member.name, "code": welcome.code })))
+}
+
+#[derive(Serialize)]
+struct Listed {
+    name: String,
+    state: &'static str,
+    fingerprint: String,
+    #[serde(rename = "peer")]
+    id: String,
+}
+
+fn list(context: &mut Context) -> Outcome {
+    let engine = engine(context)?;
+    let members = context.ready_token()?.members()?;
+    let known: Vec<_> = members.iter().map(|member| member.id).collect();
+    let mut rows: Vec<Listed> = members
+        .into_iter()
+        .map(|member| Listed {
+            state: "member",
+            id: member.id.to_string(),
+            name: member.name,
+            fingerprint: String::new(),
+        })
+        .collect();
+    let asks = join::waiting(&engine).map_err(|stop| stopped("Who asks to join is not known.", stop))?;
+    rows.extend(asks.into_iter().map(|request: JoinRequest| Listed {
+        state: if known.contains(&request.member.id) { "asks again" } else { "asks to join" },
+        fingerprint: request.fingerprint(),
+        id: request.member.id.to_string(),
+        name: request.member.name,
+    }));
+    Ok(Answer::rows("members", rows))
+}

@@ -1,0 +1,109 @@
+//! `strongroom cluster remove|rotate`: removes a host, or renews the cluster's keys. A removed host cannot read
+//! what is written afterwards.
+
+use super::{engine, no_member, stopped};
+use crate::context::Context;
+use crate::output::{Answer, Failure, Outcome, moment};
+use serde_json::json;
+use strongroom_base::error::Error;
+use strongroom_model::Id;
+use strongroom_model::config::ClusterConfig;
+use strongroom_replication::status::Observer;
+use strongroom_replication::{Stop, epochs};
+use strongroom_token::Token;
+use strongroom_token::store::sync_lock::Standing;
+
+/// The id and name of the member with this name or id. If its removal was interrupted, a member that is no longer
+/// listed is found, too.
+fn named(token: &Token, wanted: &str) -> Result<(Id, String), Failure> {
+    let is_wanted = |(id, name): &(Id, String)| name == wanted || id.to_string() == wanted;
+    let members = token.members()?.into_iter().map(|member| (member.id, member.name));
+    let found: Vec<(Id, String)> = members.filter(is_wanted).collect();
+    match <[(Id, String); 1]>::try_from(found) {
+        Ok([member]) => Ok(member),
+        Err(none) if none.is_empty() => {
+            let removed = token.removed_last()?.filter(is_wanted);
+            removed.ok_or_else(|| {
+                Failure::new(format!("No member is called {wanted}."))
+                    .next("`strongroom cluster list` shows who is.")
+            })
+        }
+        Err(_) => Err(Failure::new(format!("Several members are called {wanted}."))
+            .next("name the one that is meant by its id; `strongroom cluster list` shows it.")),
+    }
+}
+
+fn begun(result: Result<u32, Stop>, what: &str) -> Result<u32, Failure> {
+    result.map_err(|stop| match stop {
+        Stop::Host(error @ Error::ActionProhibited) => no_member(error),
+        other => stopped(what, other),
+    })
+}
+
+/// What a member may have that nobody else has, as far as it published that: since when nothing was heard of it, and how
+/// many records it had not sent yet. `None`: the others have everything.
+fn left_behind(token: &Token, engine: &ClusterConfig, member: Id) -> Option<(String, u64)> {
+    let overview = Observer::new(token, engine).and_then(|mut observer| observer.look()).ok()?;
+    let row = overview.members.into_iter().find(|row| row.member.id == member)?;
+    let (said, heard) = (row.status?, row.seen.map_or(0, |seen| seen.heard));
+    let last_seen = if heard > 0 { moment(heard) } else { said.time };
+    (row.standing == Some(Standing::Silent) || said.pending > 0).then_some((last_seen, said.pending))
+}
+
+pub fn remove(context: &mut Context, name: &str) -> Outcome {
+    let engine = engine(context)?;
+    let officer = context.officer(false)?;
+    let token = context.ready_token()?;
+    let own = token.member_id()?.ok_or_else(|| no_member(Error::ActionProhibited))?;
+    let (member, name) = named(token, name)?;
+    if member == own {
+        return Err(Failure::new("This is the host that would leave; nothing was changed.")
+            .next("let an officer on another member remove it."));
+    }
+    let left_behind = left_behind(token, &engine, member);
+    let begun_now = epochs::rotate(token, &engine, officer.access(), Some(member));
+    let what = format!(
+        "{name} may be out already, and the new epoch did not begin: the same command again, or `strongroom cluster \
+         rotate`, begins it."
+    );
+    let epoch = begun(begun_now, &what)?;
+    // As a member, the host could let others in, and add a recovery key of its own to the scheduled backups.
+    let members: Vec<_> = token.members()?.into_iter().map(|member| member.name).collect();
+    let recipients = token.schedule()?.map_or_else(Vec::new, |schedule| schedule.recipients);
+    let backups = match &recipients[..] {
+        [] => String::new(),
+        keys => format!("\nScheduled backups are for: {}.", keys.join(", ")),
+    };
+    let lost = left_behind.as_ref().map_or_else(String::new, |(last_seen, unsent)| {
+        let unsent = if *unsent > 0 { format!(", nor {unsent} records from before") } else { String::new() };
+        format!(
+            "\nNobody else has what was changed on {name} after {last_seen}{unsent}. To save that, make a backup there, and \
+             merge it here: `strongroom backup restore FILE --merge`."
+        )
+    });
+    let sentence = format!(
+        "{name} is no member any more; epoch {epoch} begins, and nothing written from now on opens with what that host \
+         has.{lost}\nNext: take away its certificate and its user of etcd. The agents seal everything anew; `strongroom \
+         cluster status` shows how far they are.\nIf somebody had taken the host over, check that you know all who get the \
+         new secrets. Members: {}.{backups}",
+        members.join(", ")
+    );
+    let data = json!({
+        "name": name, "peer": member.to_string(), "epoch": epoch, "members": members, "backup_recipients": recipients,
+        "last_seen": left_behind.as_ref().map(|(last_seen, _)| last_seen),
+        "unsent_records": left_behind.as_ref().map(|(_, unsent)| unsent),
+    });
+    Ok(Answer::done(sentence, data))
+}
+
+pub fn rotate(context: &mut Context) -> Outcome {
+    let engine = engine(context)?;
+    let officer = context.officer(false)?;
+    let token = context.ready_token()?;
+    let epoch =
+        begun(epochs::rotate(token, &engine, officer.access(), None), "The new epoch did not begin.")?;
+    let sentence = format!(
+        "Epoch {epoch} begins. The agents seal everything anew; `strongroom cluster status` shows how far they are."
+    );
+    Ok(Answer::done(sentence, json!({ "epoch": epoch })))
+}

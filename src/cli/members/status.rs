@@ -1,0 +1,101 @@
+//! `strongroom cluster status`: what each member has and how far it is behind, once or repeatedly; for monitors,
+//! one line and an exit code.
+
+use super::report::report;
+use super::{engine, no_member};
+use crate::Run;
+use crate::context::Context;
+use crate::output::{self, Answer, Failure, Outcome};
+use serde_json::Value;
+use std::io::IsTerminal;
+use std::time::{Duration, Instant};
+use strongroom_base::error::Error;
+use strongroom_replication::status::{Observer, Overview};
+use strongroom_token::store::sync_lock::Standing;
+
+/// How long a single look waits for members that are behind: each reports its state once a second.
+const SETTLES: Duration = Duration::from_millis(1_500);
+
+#[derive(clap::Args)]
+pub struct Status {
+    /// Again and again, until it is interrupted [default: every 2 seconds]. With --json: a line whenever
+    /// something changed.
+    #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = "2",
+        value_parser = clap::value_parser!(u32).range(1..=86_400))]
+    watch: Option<u32>,
+    /// For a monitor: one line, and the exit code of Nagios: 0 all is well, 1 a member is silent or behind for
+    /// a minute, 2 this host is cut off, nobody keeps it in step, or digests differ, 3 not known.
+    #[arg(long, conflicts_with = "watch")]
+    check: bool,
+}
+
+impl Run for Status {
+    fn run(&self, context: &mut Context) -> Outcome {
+        if self.check {
+            return check(context);
+        }
+        let engine = engine(context)?;
+        let token = context.ready_token()?;
+        let mut observer = Observer::new(token, &engine)?;
+        let Some(seconds) = self.watch else {
+            return Ok(report(&settled_overview(&mut observer).map_err(no_member)?).answer());
+        };
+        let (mut last, pause) = (Value::Null, Duration::from_secs(seconds.into()));
+        loop {
+            let report = report(&observer.look().map_err(no_member)?);
+            let is_written = if context.options.json {
+                let now = report.without_time();
+                std::mem::replace(&mut last, now) == last || output::show_line(&report.data)
+            } else {
+                draw(&report.answer().for_people())
+            };
+            if !is_written {
+                return Ok(Answer::silence());
+            }
+            std::thread::sleep(pause);
+        }
+    }
+}
+
+fn settled_overview(observer: &mut Observer<'_>) -> Result<Overview, Error> {
+    let begun = Instant::now();
+    loop {
+        let overview = observer.look()?;
+        let behind = overview.members.iter().any(|row| row.standing == Some(Standing::Behind));
+        if !behind || begun.elapsed() >= SETTLES {
+            return Ok(overview);
+        }
+        std::thread::sleep(SETTLES / 8);
+    }
+}
+
+/// Replaces the earlier text on a terminal. Returns whether standard output took it.
+fn draw(text: &[u8]) -> bool {
+    let parts: [&[u8]; 2] =
+        if std::io::stdout().is_terminal() { [b"\x1b[H\x1b[2J", text] } else { [text, b"\n"] };
+    output::print(&parts.concat())
+}
+
+fn check(context: &mut Context) -> Outcome {
+    let json = context.options.json;
+    let unknown = |failure: Failure| match json {
+        true => failure.code(3),
+        false => {
+            let line = format!("UNKNOWN - {}", failure.in_a_line());
+            failure.code(3).shown_as(Answer::text(line))
+        }
+    };
+    let engine = engine(context).map_err(unknown)?;
+    let token = context.ready_token().map_err(unknown)?;
+    let looked = Observer::new(token, &engine).and_then(|mut observer| settled_overview(&mut observer));
+    let report = report(&looked.map_err(|error| unknown(no_member(error)))?);
+    let (line, level) = (report.line(), report.level());
+    let answer = Answer::done(line.clone(), report.data);
+    match level {
+        None => Ok(answer),
+        Some(level) => {
+            let failure = Failure::new(line).next("`strongroom cluster status` shows all members.");
+            Err(failure.code(level as u8).shown_as(answer))
+        }
+    }
+}

@@ -1,0 +1,48 @@
+//! Warns of cluster members that are too old to enforce a restriction. Never waits for etcd.
+
+use crate::context::Context;
+use crate::output::{Answer, notice};
+use serde_json::json;
+use strongroom_base::error::quietly;
+use strongroom_replication::versions::{Outdated, outdated};
+
+const RETIRED_VERSIONS: &str = "a key's retired versions may stay usable there";
+const LOGINS: &str = "programs that are logged in there may stay logged in";
+
+/// The commands that take a right away, and what an older member may still allow.
+const RESTRICTING_COMMANDS: [(&str, &str); 6] = [
+    ("key suspend", RETIRED_VERSIONS),
+    ("key set-validity", RETIRED_VERSIONS),
+    ("key unshare", RETIRED_VERSIONS),
+    ("user lock", LOGINS),
+    ("serve logout", LOGINS),
+    ("serve revoke", LOGINS),
+];
+
+/// What to do about an older member.
+pub const REMEDY: &str = "Update Strongroom there, and restart its agent, services and programs.";
+
+/// Names older members in a warning and in the JSON field `outdated_members`, if `command` takes a right away.
+pub fn warn_after(command: &str, context: &mut Context, mut answer: Answer) -> Answer {
+    let Some((_, risk)) = RESTRICTING_COMMANDS.iter().find(|(name, _)| *name == command) else {
+        return answer;
+    };
+    let Some(Outdated { older, unknown }) = quietly(|| outdated_members(context)) else { return answer };
+    if !older.is_empty() {
+        notice(format!("Members too old to enforce this: {}; {risk}. {REMEDY}", older.join(", ")));
+        answer = answer.with("outdated_members", json!(older));
+    }
+    if !unknown.is_empty() {
+        notice(format!(
+            "Members whose version this host has not seen yet: {}. `strongroom cluster status` shows whether they are too old to enforce this.",
+            unknown.join(", ")
+        ));
+    }
+    answer
+}
+
+/// `None` unless the slot's token is on this host, in a cluster, and readable.
+fn outdated_members(context: &mut Context) -> Option<Outdated> {
+    context.slot().ok()?.cluster?;
+    outdated(context.ready_token().ok()?).ok()
+}

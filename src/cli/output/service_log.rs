@@ -1,0 +1,174 @@
+//! The log of `serve`, `agent` and `kms serve` on standard error.
+//!
+//! Callers who have no PIN can cause lines here. So every line is escaped and bounded in length, and repeated lines are
+//! rate-limited. Each client has its own limits, so that it cannot suppress the lines of others, or the service's own.
+
+use super::tell;
+use crate::system::goes_to_journal;
+use parking_lot::{Condvar, Mutex};
+use std::collections::BTreeMap;
+use std::sync::OnceLock;
+use std::time::{Duration, Instant, SystemTime};
+use strongroom_base::format::writable;
+use strongroom_base::text::log_message;
+use strongroom_token::audit::Process;
+
+/// How many lines of one kind are written in each [`WINDOW`].
+const MAX_LINES_PER_WINDOW: u32 = 20;
+const WINDOW: Duration = Duration::from_secs(10);
+/// How many kinds of lines have their own limit at a time. Further ones share that of [`OTHER`].
+const MAX_KINDS: usize = 256;
+const OTHER: &str = "other messages";
+
+type Formatter = Box<dyn Fn(&log::Record<'_>) -> String + Send + Sync>;
+
+/// Set in a service.
+static FORMATTER: OnceLock<Formatter> = OnceLock::new();
+static LIMITER: Mutex<RateLimiter> = Mutex::new(RateLimiter(BTreeMap::new()));
+/// Wakes the thread that reports suppressed lines.
+static SUPPRESSED: Condvar = Condvar::new();
+
+/// From now on, log lines are printed when they are written, and not only warnings.
+pub fn log_at_once() {
+    log_at_once_with(|record| record.args().to_string());
+}
+
+/// As [`log_at_once`]. `format` gives the text of each line.
+pub fn log_at_once_with(format: impl Fn(&log::Record<'_>) -> String + Send + Sync + 'static) {
+    if FORMATTER.set(Box::new(format)).is_ok() {
+        // Without this thread, the counts are reported when the service ends.
+        let _ = std::thread::Builder::new().name("log".into()).stack_size(256 << 10).spawn(keep_reporting);
+    }
+    log::set_max_level(log::LevelFilter::Info);
+}
+
+/// Prints a service's line on standard error. It begins with the time, unless the service manager adds one.
+pub fn say(line: &str) {
+    let line = log_message(line);
+    match goes_to_journal() {
+        true => tell(format_args!("{line}\n")),
+        false => {
+            let now = humantime::format_rfc3339_seconds(writable(SystemTime::now()));
+            tell(format_args!("{now} {line}\n"));
+        }
+    }
+}
+
+/// Whether a line of this kind is within its rate limit. If not, it is counted, and the count is reported as
+/// "suppressed N lines: `kind`".
+pub fn is_within_limit(kind: &str) -> bool {
+    let is_allowed = LIMITER.lock().allow(kind, Instant::now());
+    if !is_allowed {
+        SUPPRESSED.notify_one();
+    }
+    is_allowed
+}
+
+/// Writes or suppresses a record. Returns false if this process is not a service.
+pub(super) fn write(record: &log::Record<'_>) -> bool {
+    let Some(format) = FORMATTER.get() else { return false };
+    if is_within_limit(&kind_of(record)) {
+        say(&format!("strongroom: {}", format(record)));
+    }
+    true
+}
+
+/// Logs how many lines were suppressed since the last report.
+pub(super) fn report_suppressed() {
+    let Some(format) = FORMATTER.get() else { return };
+    let counts = LIMITER.lock().take_suppressed();
+    for (kind, count) in counts {
+        let mut record = log::Record::builder();
+        let line = format(
+            &record.level(log::Level::Warn).args(format_args!("suppressed {count} lines: {kind}")).build(),
+        );
+        say(&format!("strongroom: {line}"));
+    }
+}
+
+fn keep_reporting() {
+    loop {
+        SUPPRESSED.wait_while(&mut LIMITER.lock(), |limiter| !limiter.has_suppressed());
+        std::thread::sleep(WINDOW);
+        report_suppressed();
+    }
+}
+
+/// Groups records by their PKCS#11 error, or else their place in the source, and by client. Nothing in the result is chosen
+/// by the caller: a new process or program name gives no new limit.
+fn kind_of(record: &log::Record<'_>) -> String {
+    let text = record.args().to_string();
+    let what = match text.split_once(": ") {
+        Some((error, _)) if record.target() == "strongroom_base::error" => error.to_owned(),
+        _ => format!("messages of {}:{}", record.target(), record.line().unwrap_or(0)),
+    };
+    match Process::client() {
+        Some(Process { client: Some(client), .. }) => format!("{what}, caused by client {client}"),
+        Some(Process { account: Some(account), .. }) => format!("{what}, caused by account {account}"),
+        _ => what,
+    }
+}
+
+/// A fixed window for each kind of line.
+struct RateLimiter(BTreeMap<String, Window>);
+
+struct Window {
+    start: Instant,
+    written: u32,
+    /// Since the last report.
+    suppressed: u64,
+}
+
+impl RateLimiter {
+    fn allow(&mut self, mut kind: &str, now: Instant) -> bool {
+        if self.0.len() >= MAX_KINDS && !self.0.contains_key(kind) {
+            self.0.retain(|_, window| window.suppressed > 0 || now - window.start < WINDOW);
+            if self.0.len() >= MAX_KINDS {
+                kind = OTHER;
+            }
+        }
+        let window =
+            self.0.entry(kind.to_owned()).or_insert(Window { start: now, written: 0, suppressed: 0 });
+        if now - window.start >= WINDOW {
+            (window.start, window.written) = (now, 0);
+        }
+        let is_allowed = window.written < MAX_LINES_PER_WINDOW;
+        match is_allowed {
+            true => window.written += 1,
+            false => window.suppressed += 1,
+        }
+        is_allowed
+    }
+
+    fn has_suppressed(&self) -> bool {
+        self.0.values().any(|window| window.suppressed > 0)
+    }
+
+    fn take_suppressed(&mut self) -> Vec<(String, u64)> {
+        let counted = self.0.iter_mut().filter(|(_, window)| window.suppressed > 0);
+        counted.map(|(kind, window)| (kind.clone(), std::mem::take(&mut window.suppressed))).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_kind_has_its_own_limit_in_each_window() {
+        let (mut limiter, start) = (RateLimiter(BTreeMap::new()), Instant::now());
+        let mut allowed = |kind: &str, at| (0..50).filter(|_| limiter.allow(kind, at)).count();
+        assert_eq!([allowed("a", start), allowed("a", start + WINDOW / 2), allowed("b", start)], [20, 0, 20]);
+        assert_eq!(allowed("a", start + WINDOW), 20);
+        assert_eq!(limiter.take_suppressed(), [("a".to_owned(), 110), ("b".to_owned(), 30)]);
+        assert!(!limiter.has_suppressed());
+    }
+
+    #[test]
+    fn the_number_of_kinds_is_bounded() {
+        let (mut limiter, start) = (RateLimiter(BTreeMap::new()), Instant::now());
+        let allowed = (0..1000).filter(|number| limiter.allow(&number.to_string(), start)).count();
+        assert_eq!((allowed, limiter.0.len()), (MAX_KINDS + 20, MAX_KINDS + 1));
+        assert!(limiter.allow("later", start + WINDOW) && limiter.0.contains_key("later"));
+    }
+}

@@ -1,0 +1,197 @@
+//! Builds a mechanism's parameters from options, in the form that the mechanism's row in the table asks for.
+
+use crate::crypto::Source;
+use crate::ignored;
+use crate::output::Failure;
+use strongroom_base::error::Error;
+use strongroom_base::format::from_hex;
+use strongroom_crypto::{Hash, random};
+use strongroom_model::Purpose;
+use strongroom_model::mechanism::{Mechanism, Params, Shape};
+
+#[derive(clap::Args)]
+pub struct Parameters {
+    /// The IV or counter block in hex, which is then not part of the ciphertext [default: a random one before it].
+    #[arg(long, value_name = "HEX", value_parser = hex)]
+    iv: Option<Bytes>,
+    /// AES-GCM, AES-CCM, ChaCha20-Poly1305: additional data that is authenticated, as text.
+    #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
+    aad: String,
+    /// RSA-PSS and OAEP: the hash, where the mechanism's name has none.
+    #[arg(long, value_name = "NAME", default_value = "sha256", value_parser = hash)]
+    hash: Hash,
+    /// RSA-PSS: bytes of salt [default: as many as the hash has].
+    #[arg(long, value_name = "BYTES")]
+    salt_length: Option<usize>,
+    /// Mechanisms called GENERAL: bytes of the MAC.
+    #[arg(long, value_name = "BYTES")]
+    mac_length: Option<usize>,
+    /// ML-DSA, SLH-DSA: the context, as text.
+    #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
+    context: String,
+    /// ML-DSA, SLH-DSA: the same signature each time.
+    #[arg(long)]
+    deterministic: bool,
+}
+
+/// Bytes, given in hex.
+#[derive(Clone)]
+pub struct Bytes(pub Vec<u8>);
+
+/// Hex with or without colons and `0x`.
+pub fn hex(text: &str) -> Result<Bytes, String> {
+    let digits = text.strip_prefix("0x").unwrap_or(text).replace(':', "");
+    match from_hex(&digits) {
+        Some(bytes) => Ok(Bytes(bytes)),
+        None if digits.chars().all(|digit| digit.is_ascii_hexdigit()) => {
+            Err("hex has an even number of digits".into())
+        }
+        None => Err("this is not hex".into()),
+    }
+}
+
+fn plain(name: &str) -> String {
+    name.to_ascii_lowercase().replace(['-', '_'], "")
+}
+
+pub fn hash(name: &str) -> Result<Hash, String> {
+    let found = Hash::ALL.into_iter().find(|hash| plain(&format!("{hash:?}")) == plain(name));
+    found.ok_or_else(|| {
+        format!("hashes: {}", Hash::ALL.map(|hash| format!("{hash:?}").to_lowercase()).join(", "))
+    })
+}
+
+/// The hash in a name such as CKM_SHA3_256_RSA_PKCS_PSS or CKM_ECDSA_SHA256.
+pub fn hash_of(mechanism: &Mechanism) -> Option<Hash> {
+    let name = plain(mechanism.name.trim_start_matches("CKM_").trim_start_matches("ECDSA_"));
+    // The longest name wins: SHA512_256 begins with SHA512.
+    let fits = |hash: &Hash| name.starts_with(&plain(&format!("{hash:?}")));
+    Hash::ALL.into_iter().filter(fits).max_by_key(|hash| format!("{hash:?}").len())
+}
+
+/// The most bytes that AES-GCM encrypts with one IV (SP 800-38D §5.2.1.1).
+const MOST_BY_GCM: u64 = (1 << 36) - 32;
+
+/// The length of CCM's tag in bytes. PKCS#11 lets the caller choose it.
+const CCM_TAG: usize = 16;
+
+/// The length of the IV that stands before the ciphertext when --iv is not given.
+fn iv_length(shape: Shape) -> usize {
+    match shape {
+        Shape::Iv(length) => length,
+        Shape::Ctr => 16,
+        Shape::Gcm | Shape::Ccm | Shape::ChaCha20 | Shape::ChaCha20Poly1305 => 12,
+        _ => 0,
+    }
+}
+
+/// A mechanism's parameters, with its IV.
+pub struct Started {
+    pub params: Params,
+    /// A new IV to put before the ciphertext. If it is zeros, the token replaces it by one of its own.
+    pub fresh_iv: Vec<u8>,
+}
+
+impl Parameters {
+    /// Takes the IV from `data` if it stands before a ciphertext. With `token_ivs`, the token replaces an AES-GCM IV of
+    /// zeros by one of its own.
+    pub fn of(
+        &self,
+        mechanism: &Mechanism,
+        purpose: Purpose,
+        data: &mut Source,
+        token_ivs: bool,
+    ) -> Result<Started, Failure> {
+        self.note_ignored(mechanism);
+        let needed = iv_length(mechanism.params);
+        let mut fresh_iv = Vec::new();
+        let iv = match (&self.iv, purpose) {
+            (Some(Bytes(iv)), _) => iv.clone(),
+            (None, Purpose::Decrypt) => {
+                let short = || {
+                    Failure::new("The ciphertext is shorter than its IV.").next("give all of it, or --iv.")
+                };
+                data.take(needed)?.ok_or_else(short)?
+            }
+            (None, Purpose::Encrypt) => {
+                fresh_iv = vec![0; needed];
+                if !(token_ivs && mechanism.params == Shape::Gcm) {
+                    random::fill(&mut fresh_iv)?;
+                }
+                fresh_iv.clone()
+            }
+            (None, _) if needed > 0 => {
+                return Err(Failure::usage(format!("{} needs --iv.", mechanism.name))
+                    .next("give another one for each message, and the same to verify it."));
+            }
+            (None, _) => Vec::new(),
+        };
+        if mechanism.params == Shape::Gcm && data.length().is_some_and(|length| length > MOST_BY_GCM) {
+            return Err(Failure::new("AES-GCM takes up to 64 GiB with one IV.").next("split the file."));
+        }
+        let length = data.length().map_or(usize::MAX, |length| length as usize);
+        let length = if purpose == Purpose::Decrypt { length.saturating_sub(CCM_TAG) } else { length };
+        Ok(Started { params: self.params(mechanism, iv, length)?, fresh_iv })
+    }
+
+    /// Notes the options for which the mechanism has no parameter.
+    fn note_ignored(&self, mechanism: &Mechanism) {
+        let (name, shape) = (mechanism.name, mechanism.params);
+        let has_context = matches!(shape, Shape::SignContext | Shape::HashSignContext);
+        let takes_hash = matches!(shape, Shape::Pss | Shape::Oaep | Shape::HashSignContext);
+        for (option, is_used, lack) in [
+            ("--iv", iv_length(shape) > 0 || matches!(shape, Shape::OptionalIv(_)), "takes no IV"),
+            (
+                "--aad",
+                matches!(shape, Shape::Gcm | Shape::Ccm | Shape::ChaCha20Poly1305),
+                "authenticates no additional data",
+            ),
+            (
+                "--hash",
+                hash_of(mechanism).map_or(takes_hash, |named| named == self.hash),
+                "has no choice of hash; --mechanism selects another algorithm",
+            ),
+            ("--salt-length", shape == Shape::Pss, "has no salt"),
+            ("--mac-length", shape == Shape::MacLength, "has a result of fixed length"),
+            ("--context", has_context, "is used without a context here"),
+            ("--deterministic", has_context, "has no choice between deterministic and randomized signing"),
+        ] {
+            ignored::unless(is_used, option, &format!("{name} {lack}"));
+        }
+    }
+
+    fn params(&self, mechanism: &Mechanism, iv: Vec<u8>, data_length: usize) -> Result<Params, Failure> {
+        let hash = hash_of(mechanism).unwrap_or(self.hash);
+        let aad = self.aad.clone().into_bytes();
+        let wrong = |_: Vec<u8>| Error::MechanismParamInvalid;
+        Ok(match mechanism.params {
+            Shape::None | Shape::Eddsa | Shape::Ecdh => Params::None,
+            Shape::OptionalIv(_) if iv.is_empty() => Params::None,
+            Shape::Iv(length) | Shape::OptionalIv(length) if iv.len() == length => Params::Iv(iv),
+            Shape::Iv(_) | Shape::OptionalIv(_) => return Err(wrong(iv).into()),
+            Shape::Ctr => Params::Ctr { counter_bits: 128, block: iv.try_into().map_err(wrong)? },
+            Shape::Gcm => Params::Gcm { iv: (&iv[..]).into(), aad, tag_bits: 128 },
+            Shape::Ccm => Params::Ccm { data_length, nonce: iv, aad, tag_length: CCM_TAG },
+            Shape::ChaCha20 => Params::ChaCha20 { block: 0, nonce: iv },
+            Shape::ChaCha20Poly1305 => Params::ChaCha20Poly1305 { nonce: iv.try_into().map_err(wrong)?, aad },
+            Shape::MacLength => Params::MacLength(
+                self.mac_length
+                    .ok_or_else(|| Failure::usage(format!("{} needs --mac-length.", mechanism.name)))?,
+            ),
+            Shape::Pss => {
+                let salt_length = self.salt_length.unwrap_or(hash.length());
+                Params::Pss { hash, mgf: hash, salt_length }
+            }
+            Shape::Oaep => Params::Oaep { hash, mgf: hash, label: Vec::new() },
+            Shape::SignContext | Shape::HashSignContext => Params::SignContext {
+                deterministic: self.deterministic,
+                context: self.context.clone().into_bytes(),
+                hash: (mechanism.params == Shape::HashSignContext).then_some(hash),
+            },
+            _ => {
+                return Err(Failure::usage(format!("This command has no options for {}.", mechanism.name))
+                    .next("`strongroom mechanism list` shows what others can do."));
+            }
+        })
+    }
+}

@@ -1,0 +1,101 @@
+//! `strongroom reset`: several officers together reset a user's password, or let a new officer take part in resets
+//! (reset policy `quorum`).
+
+use crate::Run;
+use crate::context::Context;
+use crate::output::{Answer, Outcome, moment};
+use crate::wording::user_unchanged;
+use serde::Serialize;
+use serde_json::json;
+use strongroom_base::error::Error;
+use strongroom_token::{Access, Part, Token, UserInfo};
+
+#[derive(clap::Subcommand)]
+pub enum Command {
+    /// Ask the other officers to approve a reset of a user's password, or a new officer's part in resets.
+    ///
+    /// When enough of them approved the reset, `user set-password` finishes it.
+    Request {
+        /// The name of the user or the new officer.
+        name: String,
+    },
+    /// Approve another officer's request.
+    Approve {
+        /// The name of the user or the new officer.
+        name: String,
+    },
+    /// Cancel a request.
+    Cancel {
+        /// The name of the user or the new officer.
+        name: String,
+    },
+    /// List the requests.
+    List,
+}
+
+impl Run for Command {
+    fn run(&self, context: &mut Context) -> Outcome {
+        match self {
+            Command::Request { name } => {
+                change(context, name, Token::request_reset, |user| match user.part {
+                    None => {
+                        "A reset is asked for; when enough officers approved it, finish it with \
+                             `strongroom user set-password`."
+                    }
+                    Some(_) => "The other officers are asked.",
+                })
+            }
+            Command::Approve { name } => {
+                change(context, name, Token::approve_reset, |user| match user.part {
+                    Some(Part::Holds) => {
+                        "Approved: the officer takes part in resets of passwords set from now on."
+                    }
+                    _ => "Approved.",
+                })
+            }
+            Command::Cancel { name } => {
+                change(context, name, Token::cancel_reset, |_| "The request is taken back.")
+            }
+            Command::List => list(context),
+        }
+    }
+}
+
+fn change(
+    context: &mut Context,
+    name: &str,
+    work: impl FnOnce(&Token, Access<'_>, &str) -> Result<(), Error>,
+    done: impl FnOnce(&UserInfo) -> &'static str,
+) -> Outcome {
+    let officer = context.officer(false)?;
+    let token = context.ready_token()?;
+    work(token, officer.access(), name)
+        .map_err(|error| user_unchanged(context, error, &format!("Nothing was done about {name}")))?;
+    let sentence = token.user(name)?.map_or("", |user| done(&user));
+    Ok(Answer::done(sentence, json!({ "username": name })))
+}
+
+#[derive(Serialize)]
+struct Row {
+    username: String,
+    /// What the request is for.
+    asked_for: &'static str,
+    asked_by: String,
+    approved_by: Vec<String>,
+    needed: u32,
+    /// RFC 3339, UTC.
+    expires: String,
+}
+
+fn list(context: &mut Context) -> Outcome {
+    let officer = context.officer(false)?;
+    let resets = context.ready_token()?.pending_resets(officer.access())?.into_iter().map(|reset| Row {
+        username: reset.user,
+        asked_for: if reset.shareholder { "part in resets" } else { "new password" },
+        asked_by: reset.officer,
+        approved_by: reset.approved,
+        needed: reset.needed,
+        expires: moment(reset.expires),
+    });
+    Ok(Answer::rows("resets", resets.collect()))
+}

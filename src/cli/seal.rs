@@ -1,0 +1,194 @@
+//! `strongroom seal`: the keys and passphrases that open the token's file.
+
+use crate::Run;
+use crate::context::Context;
+use crate::identity::of_file;
+use crate::output::{Answer, Failure, Outcome, moment};
+use crate::wording::{seal as described, user_unchanged};
+use serde::Serialize;
+use serde_json::json;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use strongroom_base::error::Error;
+use strongroom_model::config::{PassphraseSource, SealConfig};
+use strongroom_token::SealState;
+
+#[derive(clap::Subcommand)]
+pub enum Command {
+    /// List all seals, and which of them this configuration opens the token with. Needs no login.
+    Status,
+    /// Add a key file, passphrase or credential that opens the token. Needs an officer.
+    Add(Source),
+    /// Remove a seal: its key file, passphrase or credential no longer opens the token. Needs an officer.
+    Remove {
+        /// The seal's number in `seal status`.
+        number: u32,
+        /// Also the one that this configuration opens the token with.
+        #[arg(long)]
+        force: bool,
+    },
+    /// Replace what opens the token: a key file gets a new key. Needs an officer.
+    ///
+    /// Programs that have the token open go on, and others can open it at every moment. Whoever had the old
+    /// key file and a copy of the token's file of its day knows the key inside, which stays the same.
+    Rotate {
+        /// A file with the new passphrase, for a token that a passphrase file opens; without it the passphrase
+        /// stays and gets a fresh salt.
+        #[arg(long, value_name = "FILE")]
+        new_passphrase_file: Option<PathBuf>,
+    },
+}
+
+#[derive(clap::Args)]
+#[group(required = true, multiple = false)]
+pub struct Source {
+    /// A key file; made, with mode 0600, if it is not there.
+    #[arg(long, value_name = "FILE")]
+    key_file: Option<PathBuf>,
+    /// A file with a passphrase.
+    #[arg(long, value_name = "FILE")]
+    passphrase_file: Option<PathBuf>,
+    /// A credential that systemd handed to this process; it holds what a key file holds.
+    #[arg(long, value_name = "NAME")]
+    credential: Option<String>,
+}
+
+impl Source {
+    fn config(&self) -> Result<SealConfig, Failure> {
+        match (&self.key_file, &self.passphrase_file, &self.credential) {
+            (Some(path), ..) => Ok(SealConfig::KeyFile(path.clone())),
+            (_, Some(path), _) => Ok(SealConfig::Passphrase(PassphraseSource::File(path.clone()))),
+            (.., Some(name)) => SealConfig::credential(name).map_err(|why| Failure::usage(format!("{why}."))),
+            // Cannot happen: clap requires one of them.
+            (None, None, None) => Err(Error::ArgumentsBad.into()),
+        }
+    }
+}
+
+impl Run for Command {
+    fn run(&self, context: &mut Context) -> Outcome {
+        match self {
+            Command::Status => status(context),
+            Command::Add(source) => add(context, &source.config()?),
+            Command::Remove { number, force } => remove(context, *number, *force),
+            Command::Rotate { new_passphrase_file } => rotate(context, new_passphrase_file.as_deref()),
+        }
+    }
+}
+
+#[derive(Serialize)]
+struct Row {
+    number: u32,
+    provider: &'static str,
+    /// RFC 3339, UTC.
+    made: String,
+    state: &'static str,
+    /// Where the key of the seal in use is stored.
+    key: String,
+}
+
+fn state_name(state: SealState) -> &'static str {
+    match state {
+        SealState::InUse => "in use",
+        SealState::Intact => "intact",
+        SealState::Altered => "altered",
+        SealState::LeftOver => "left over",
+    }
+}
+
+/// Where the configured seal key is stored, and the file's mode.
+fn place(config: &SealConfig) -> String {
+    let path = match config {
+        SealConfig::KeyFile(path) | SealConfig::Passphrase(PassphraseSource::File(path)) => path.clone(),
+        SealConfig::Credential { name, folder } => folder.as_deref().unwrap_or(Path::new("")).join(name),
+        SealConfig::Passphrase(PassphraseSource::Environment) => return "STRONGROOM_SEAL_PASSPHRASE".into(),
+    };
+    let mode =
+        std::fs::metadata(&path).map_or(String::new(), |file| format!(" (mode {:o})", file.mode() & 0o777));
+    format!("{}{mode}", path.display())
+}
+
+fn status(context: &mut Context) -> Outcome {
+    let config = context.slot()?.seal;
+    let rows = context.ready_token()?.seals()?.into_iter().map(|seal| Row {
+        number: seal.number,
+        provider: seal.provider.map_or("", |provider| provider.name()),
+        made: seal.made.map_or(String::new(), moment),
+        state: state_name(seal.state),
+        key: if seal.state == SealState::InUse { place(&config) } else { String::new() },
+    });
+    Ok(Answer::rows("seals", rows.collect()))
+}
+
+fn add(context: &mut Context, config: &SealConfig) -> Outcome {
+    // The token reads the file itself. This refuses an empty one, and warns of white space. A pipe can be read only once.
+    if let SealConfig::Passphrase(PassphraseSource::File(path)) = config
+        && path.is_file()
+    {
+        of_file(path)?;
+    }
+    let officer = context.officer(false)?;
+    let number = context.ready_token()?.add_seal(officer.access(), config).map_err(|error| {
+        let failure = user_unchanged(context, error, "No seal was added");
+        match error {
+            Error::ActionProhibited | Error::ArgumentsBad => {
+                failure.next("`strongroom seal status` shows those there are.")
+            }
+            // The token is open already, so this error is about the file or credential for the new seal.
+            Error::TokenNotRecognized => Failure::new("No seal was added; nothing was changed.")
+                .next("name a file with a passphrase, a key file or a credential that you can read."),
+            _ => failure,
+        }
+    })?;
+    let sentence = format!(
+        "Seal {number} opens the token, too: {}. Programs use it when their configuration names it.",
+        described(config)
+    );
+    Ok(Answer::done(sentence, json!({ "number": number })))
+}
+
+fn remove(context: &mut Context, number: u32, force: bool) -> Outcome {
+    let officer = context.officer(false)?;
+    context.ready_token()?.remove_seal(officer.access(), number, force).map_err(|error| {
+        let failure = user_unchanged(context, error, &format!("Seal {number} was not removed"));
+        match error {
+            Error::ActionProhibited => failure
+                .next("add another one first; --force removes the one in use, but never the last good one."),
+            Error::ArgumentsBad => failure.next("`strongroom seal status` shows them."),
+            _ => failure,
+        }
+    })?;
+    let sentence = format!("Seal {number} is gone; what opened it opens only earlier copies of the file.");
+    Ok(Answer::done(sentence, json!({ "number": number })))
+}
+
+fn rotate(context: &mut Context, new: Option<&Path>) -> Outcome {
+    let config = context.slot()?.seal;
+    if new.is_some() && !matches!(config, SealConfig::Passphrase(_)) {
+        return Err(Failure::usage(format!("No passphrase opens this token, but a {}.", described(&config)))
+            .next("leave --new-passphrase-file out."));
+    }
+    let new = new.map(of_file).transpose()?;
+    let officer = context.officer(false)?;
+    let rotated = context.ready_token()?.rotate_seal(officer.access(), new).map_err(|error| {
+        let failure = user_unchanged(context, error, "The seal was not exchanged");
+        match error {
+            Error::ActionProhibited => failure.next(
+                "`strongroom seal add` another one, name it in the configuration of every program, and `strongroom \
+                 seal remove` this one.",
+            ),
+            _ => failure,
+        }
+    })?;
+    let gone = rotated.removed.iter().map(u32::to_string).collect::<Vec<_>>().join(", ");
+    let what = match (&config, rotated.new_key) {
+        (_, false) => {
+            "the passphrase is the same, the salt is fresh (another one: --new-passphrase-file)".into()
+        }
+        (SealConfig::Passphrase(_), true) => format!("{} has the new passphrase", place(&config)),
+        _ => format!("{} has a new key. Keep a copy of it", place(&config)),
+    };
+    let sentence = format!("Seal {} replaces {gone}: {what}.", rotated.number);
+    let data = json!({ "number": rotated.number, "removed": rotated.removed, "new_key": rotated.new_key });
+    Ok(Answer::done(sentence, data))
+}

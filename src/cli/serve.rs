@@ -1,0 +1,236 @@
+//! `strongroom serve`: the service that keeps keys out of the programs that use them.
+
+mod account;
+mod certificates;
+mod clients;
+mod host_key;
+mod listeners;
+mod metrics;
+mod network;
+mod socket;
+pub mod status;
+pub mod undumpable;
+mod unit;
+pub mod walls;
+
+use crate::Run;
+use crate::context::Context;
+use crate::output::{self, Answer, Failure, Outcome};
+use crate::service::metrics::Options;
+use crate::service::{TypedOptions, UnitCommand, misconfigured};
+use std::net::SocketAddr;
+use std::os::unix::net::UnixListener;
+use std::path::PathBuf;
+use strongroom_base::error::Error;
+use strongroom_model::config::{Config, parse_listen_address};
+use strongroom_server::Server;
+use strongroom_token::cluster::sync::cluster_sync;
+use tokio::signal::unix::{SignalKind, signal};
+
+/// Answer programs over a socket, and on other machines, until SIGTERM.
+///
+/// A program's configuration names the socket in a slot: service = "unix:SOCKET". Another machine is enrolled first. The program can use keys while it is
+/// connected and logged in, and never has them. Runs in the foreground, as a service manager wants it, and says
+/// when it is ready (sd_notify). systemd may open the socket.
+#[derive(clap::Args)]
+#[command(args_conflicts_with_subcommands = true)]
+pub struct Serve {
+    #[command(flatten)]
+    typed: TypedOptions,
+    /// Where programs connect [default: as the configuration says].
+    #[arg(long, value_name = "PATH")]
+    socket: Option<PathBuf>,
+    /// Where other machines connect, such as 0.0.0.0:9466 [default: as the configuration says].
+    #[arg(long, value_name = "ADDRESS", value_parser = parse_listen_address)]
+    listen: Option<SocketAddr>,
+    /// Print a unit file for systemd instead: the service, or its socket. The unit keeps the other options.
+    #[arg(long, value_name = "UNIT")]
+    print_unit: Option<unit::Unit>,
+    #[command(flatten)]
+    metrics: Options,
+    #[command(subcommand)]
+    command: Option<Subcommand>,
+}
+
+#[derive(clap::Subcommand)]
+enum Subcommand {
+    /// Who is connected, and who is logged in there. For root, and the account that the service runs as. On a client: which
+    /// hosts answer, and how far away they are.
+    Status(status::Status),
+    /// End the logins of a user in all programs, which have to give the PIN again. For root, and the account that the service
+    /// runs as.
+    Logout(status::Logout),
+    /// Print the line that makes another machine a client of the token. It is good for an hour, and once.
+    Enroll(clients::Enroll),
+    /// List the machines that are clients of the token, or invited to be.
+    Clients,
+    /// Print the line by which clients learn this host's key. With --renew, make a new key first.
+    HostKey(host_key::HostKey),
+    /// Take a client away, at all hosts. Its connections end.
+    Revoke {
+        /// The client's name.
+        name: String,
+    },
+}
+
+impl Run for Serve {
+    fn run(&self, context: &mut Context) -> Outcome {
+        match &self.command {
+            Some(Subcommand::Status(status)) => return status.run(context),
+            Some(Subcommand::Logout(logout)) => return logout.run(context),
+            Some(Subcommand::Enroll(enroll)) => return enroll.run(context),
+            Some(Subcommand::Clients) => return clients::list(context),
+            Some(Subcommand::Revoke { name }) => return clients::revoke(context, name),
+            Some(Subcommand::HostKey(key)) => return key.run(context),
+            None => {}
+        }
+        if let Some(unit) = self.print_unit {
+            let command = UnitCommand::repeat(context, &["serve"], &self.typed)?;
+            let config = self.config(context)?;
+            if self.socket.is_some() && matches!(unit, unit::Unit::Service) {
+                output::notice(
+                    "systemd opens the socket: give the same --socket with `--print-unit socket`.".into(),
+                );
+            }
+            return Ok(Answer::text(unit.text(context, &config, &command)?));
+        }
+        undumpable::begin()?;
+        // Before other programs are started, which would get them, too.
+        let mut sockets = socket::of_systemd().map_err(misconfigured)?;
+        let config = self.config(context).map_err(misconfigured);
+        let mut config = config.inspect_err(|_| socket::reject_clients(&sockets))?;
+        // An account may appear soon, so programs keep waiting for the next start.
+        let accounts = accounts(&config)?;
+        let is_activated = !sockets.is_empty();
+        if !is_activated {
+            sockets.push(socket::new(&config.service)?);
+        }
+        let inherited: &[UnixListener] = if is_activated { &sockets } else { &[] };
+        let port = config.service.listen.map(network::listen).transpose();
+        let port = port.inspect_err(|_| socket::reject_clients(inherited))?;
+        allow_many_files();
+        output::log_at_once_with(strongroom_server::logging::formatter(&config));
+        for breach in walls::breaches(&config) {
+            log::warn!(
+                "programs that connect can also write to {}, by group {}: {}",
+                breach.path,
+                breach.group,
+                breach.mend()
+            );
+        }
+        let mut address = config.service.socket.display().to_string();
+        if let Some(listen) = port.as_ref().and_then(|port| port.local_addr().ok()) {
+            address += &format!(", and other machines to {listen}");
+        }
+        let monitor = config.service.metrics;
+        let admission = listeners::Admission::new(&mut config.service);
+        let server = Server::new(config, &accounts)?;
+        self.metrics
+            .serve(monitor, metrics::Source::new(server))
+            .inspect_err(|_| socket::reject_clients(inherited))?;
+        prepare(server);
+        undumpable::release_removed_logs(server.tokens());
+        let mut all: Vec<Listener> = Vec::new();
+        for socket in sockets {
+            all.push(Box::new(move || listeners::run(listeners::at_socket(server, admission, socket))));
+        }
+        for port in port.iter().flat_map(|port| (0..handshake_threads()).map(|_| port.try_clone())) {
+            all.push(Box::new(move || listeners::run(network::run(server, admission, port?))));
+        }
+        serve(server, all, &address)
+    }
+}
+
+impl Serve {
+    /// The configuration, with the options applied to it.
+    fn config(&self, context: &mut Context) -> Result<Config, Failure> {
+        let mut config = context.config()?.clone();
+        if let Some(socket) = &self.socket {
+            config.service.socket = socket.clone();
+        }
+        config.service.listen = self.listen.or(config.service.listen);
+        config.service.metrics = self.metrics.address(config.service.metrics)?;
+        if config.slots.is_empty() {
+            return Err(Failure::new(
+                "No slot of this configuration has a token here: each names a service.",
+            )
+            .next("give the service a configuration of its own, whose slot has a `path`, or none."));
+        }
+        Ok(config)
+    }
+}
+
+/// The numbers of the accounts in the configuration.
+fn accounts(config: &Config) -> Result<Vec<u32>, Failure> {
+    let named = config.service.clients.iter().map(|client| {
+        let account = &client.account;
+        account::number(account).ok_or_else(|| {
+            Failure::new(format!("There is no account {account} on this machine."))
+                .next("correct [[service.client]] in the configuration.")
+        })
+    });
+    named.collect()
+}
+
+/// Opens the tokens, so that a fault is named at the start, and synchronises those in a cluster.
+fn prepare(server: &Server) {
+    for token in server.tokens() {
+        let place = token.path().display();
+        match token.is_made().then(|| token.ready()) {
+            None => log::warn!("there is no token yet at {place}"),
+            Some(Err(error)) => log::warn!("the token {place} cannot be used: {error}"),
+            Some(Ok(())) => {}
+        }
+        if token.config().syncs_in_background() {
+            cluster_sync().start(token.config());
+        }
+    }
+}
+
+/// How many threads run TLS handshakes. At least two, so that health probes are answered while one reads the token.
+fn handshake_threads() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from).clamp(2, 4)
+}
+
+/// Each connection is a file, and shells allow 1,024.
+fn allow_many_files() {
+    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
+}
+
+/// Takes the connections of one socket, until that fails.
+type Listener = Box<dyn FnOnce() -> std::io::Result<()> + Send>;
+
+fn serve(server: &'static Server, listeners: Vec<Listener>, address: &str) -> Outcome {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = runtime.map_err(|error| Error::GeneralError.because(error))?;
+    let (failed, mut failure) = tokio::sync::mpsc::channel(1);
+    for listener in listeners {
+        let failed = failed.clone();
+        std::thread::spawn(move || {
+            if let Err(error) = listener() {
+                let _ = failed.blocking_send(error);
+            }
+        });
+    }
+    let ended = runtime.block_on(async {
+        let mut terminated = signal(SignalKind::terminate())?;
+        let mut interrupted = signal(SignalKind::interrupt())?;
+        output::say(&format!("strongroom serve: programs connect to {address}"));
+        let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
+        tokio::select! {
+            _ = terminated.recv() => Ok(()),
+            _ = interrupted.recv() => Ok(()),
+            error = failure.recv() => Err(error.unwrap_or_else(|| std::io::Error::other("the socket was closed"))),
+        }
+    });
+    let _ = sd_notify::notify(&[sd_notify::NotifyState::Stopping]);
+    server.stop();
+    cluster_sync().stop();
+    match ended {
+        Ok(()) => Ok(Answer::silence()),
+        Err(error) => Err(Failure::new(format!("The service cannot go on: {error}."))
+            .next("start it again; its log has more.")),
+    }
+}

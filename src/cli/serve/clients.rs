@@ -1,0 +1,144 @@
+//! `strongroom serve enroll`, `clients` and `revoke`: the machines that may use the token over the network.
+
+use crate::context::Context;
+use crate::enroll::{address, check_host_list, checksum};
+use crate::members::name_or_host;
+use crate::output::{Answer, Failure, Outcome, moment, notice};
+use serde::Serialize;
+use serde_json::json;
+use std::net::SocketAddr;
+use std::time::Duration;
+use strongroom_base::error::Error;
+use strongroom_client::transport::enrolment::Invitation;
+use strongroom_crypto::random;
+use strongroom_model::config::Address;
+use strongroom_token::{Client, Token};
+
+#[derive(clap::Args)]
+pub struct Enroll {
+    /// The client's name, such as web1.
+    name: String,
+    /// The token's users whom it may log in as. A PIN without a name is the first one's [default: anybody].
+    #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
+    users: Vec<String>,
+    /// Where it reaches the token's hosts, this one among them [default: the names of the cluster's members, with the port of
+    /// `listen`].
+    #[arg(long, value_name = "HOST:PORT,…", value_delimiter = ',', value_parser = address)]
+    hosts: Vec<Address>,
+    /// How long its certificate is valid, such as 90d [default: until it is revoked].
+    #[arg(long = "for", value_name = "TIME", value_parser = valid)]
+    valid: Option<Duration>,
+}
+
+fn valid(text: &str) -> Result<Duration, String> {
+    const LONGEST: Duration = Duration::from_secs(100 * 366 * 24 * 60 * 60);
+    let time = humantime::parse_duration(text).map_err(|error| error.to_string())?;
+    if time <= LONGEST { Ok(time) } else { Err("a hundred years are the most".into()) }
+}
+
+impl Enroll {
+    pub fn run(&self, context: &mut Context) -> Outcome {
+        let (token, name) = (context.ready_token()?, &self.name);
+        let hosts = match &self.hosts[..] {
+            [] => usual_hosts(token, context.config()?.service.listen)?,
+            given => given.to_vec(),
+        };
+        check_host_list(&hosts)?;
+        let officer = context.officer(false)?;
+        let host = token.appliance()?.ok_or(Error::TokenNotRecognized)?.public;
+        let mut invitation = Invitation { hosts, slot: token.config().id, code: Default::default(), host };
+        random::fill(&mut invitation.code)?;
+        checksum::add(&mut invitation);
+        token.invite(officer.access(), name, &self.users, self.valid, &invitation.code).map_err(|error| {
+            match error {
+                Error::ActionProhibited => Failure::new(format!("There is a client {name} already."))
+                    .next(format!("choose another name, or `strongroom serve revoke {name}` first.")),
+                Error::ArgumentsBad => {
+                    Failure::usage(format!("{name} was not invited.")).next("correct the name or --users.")
+                }
+                other => other.into(),
+            }
+        })?;
+        if self.users.is_empty() {
+            notice(format!(
+                "Warning: {name} may try the password of any user, and so lock any crypto user. To limit it, run this command \
+                 again with --users."
+            ));
+        }
+        let line = invitation.to_string();
+        let quoted = if line.contains('[') { format!("'{line}'") } else { line.clone() };
+        let sentence = format!(
+            "Run this on {name} within an hour, while this host's service runs. It works once, for whoever has it:\n\
+             strongroom enroll {quoted}"
+        );
+        Ok(Answer::done(sentence, json!({ "client": name, "line": line })))
+    }
+}
+
+/// This host, and the cluster's other members by their names.
+fn usual_hosts(token: &Token, listen: Option<SocketAddr>) -> Result<Vec<Address>, Failure> {
+    let listen = listen.ok_or_else(|| {
+        Failure::new("The service of this configuration does not listen for other machines.").next(
+            "write listen = \"0.0.0.0:9466\" into [service] and restart it, or name the hosts with --hosts.",
+        )
+    })?;
+    let own = token.member_id()?;
+    let (this, mut others): (Vec<_>, Vec<_>) =
+        token.members()?.into_iter().partition(|member| Some(member.id) == own);
+    others.sort_by(|one, other| one.name.cmp(&other.name));
+    let with_port = |name: String| format!("{name}:{}", listen.port());
+    let this = match listen.ip().is_unspecified() {
+        true => with_port(name_or_host(this.into_iter().next().map(|member| member.name))),
+        false => listen.to_string(),
+    };
+    let all = [this].into_iter().chain(others.into_iter().map(|member| with_port(member.name)));
+    let unusable =
+        |host: &str| Failure::new(format!("{host} is no address.")).next("name the hosts with --hosts.");
+    all.map(|host| Address::tls(&host).ok_or_else(|| unusable(&host))).collect()
+}
+
+#[derive(Clone, Serialize)]
+struct Row {
+    name: String,
+    state: &'static str,
+    /// Empty: anybody.
+    users: String,
+    /// When the invitation or the certificate ends.
+    until: String,
+}
+
+pub fn list(context: &mut Context) -> Outcome {
+    let token = context.ready_token()?;
+    let row = |client: Client| {
+        let state = match (client.invited_until, client.has_expired()) {
+            (_, true) => "expired",
+            (Some(_), false) => "invited",
+            (None, false) => "enrolled",
+        };
+        let (users, until) =
+            (token.users_of(&client)?.join(" "), client.invited_until.or(client.valid_until));
+        Ok(Row { name: client.name, state, users, until: until.map(moment).unwrap_or_default() })
+    };
+    let mut rows = token.clients()?.into_iter().map(row).collect::<Result<Vec<_>, Error>>()?;
+    rows.sort_by(|one, other| one.name.cmp(&other.name));
+    let for_people = |row: &Row| match row.users.is_empty() {
+        true => Row { users: "anybody".into(), ..row.clone() },
+        false => row.clone(),
+    };
+    let shown = rows.iter().map(for_people).collect();
+    Ok(Answer::rows_for_people("clients", rows, shown))
+}
+
+pub fn revoke(context: &mut Context, name: &str) -> Outcome {
+    let token = context.ready_token()?;
+    let officer = context.officer(false)?;
+    token.revoke(officer.access(), name).map_err(|error| match error {
+        Error::ArgumentsBad => {
+            Failure::new(format!("There is no client {name}.")).next("`strongroom serve clients` shows them.")
+        }
+        other => other.into(),
+    })?;
+    let sentence =
+        format!("{name} is no client any more. Each host ends its connections as soon as it hears of this.");
+    Ok(Answer::done(sentence, json!({ "client": name })))
+}

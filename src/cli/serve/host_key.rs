@@ -1,0 +1,52 @@
+//! `strongroom serve host-key`: shows or renews the key by which clients recognise this host.
+
+use crate::context::Context;
+use crate::enroll::checksum::trust_line;
+use crate::output::{Answer, Failure, Outcome};
+use serde_json::json;
+use strongroom_base::error::Error;
+
+#[derive(clap::Args)]
+pub struct HostKey {
+    /// Make a new key first, after a copy of the token's file and its seal key may have been taken. Clients cannot
+    /// connect until they have run the new line. Not for a member of a cluster.
+    #[arg(long)]
+    renew: bool,
+}
+
+impl HostKey {
+    pub fn run(&self, context: &mut Context) -> Outcome {
+        let token = context.ready_token()?;
+        if self.renew {
+            let officer = context.officer(false)?;
+            token.renew_host_key(officer.access()).map_err(|error| match error {
+                Error::ActionProhibited if token.member_id().is_ok_and(|member| member.is_some()) => {
+                    Failure::new(
+                        "This host is a member of a cluster, and the other members know it by its key.",
+                    )
+                    .next("run `strongroom cluster remove` for it on another member, and let it join again.")
+                }
+                other => other.into(),
+            })?;
+        }
+        let fingerprint = token.appliance()?.ok_or(Error::TokenNotRecognized)?.fingerprint();
+        let line = trust_line(&strongroom_token::admin::hosts_of(token)?.keys);
+        let mut clients: Vec<String> = token.clients()?.into_iter().map(|client| client.name).collect();
+        clients.sort();
+        let introduction = match self.renew {
+            true => format!(
+                "This host has a new key, {fingerprint}. Earlier tickets and open invitations have ended.\n\
+                 A client trusts the old key, and so any copy of the token, until it has run the line below. Run it on each \
+                 client ({}), and restart the programs there:",
+                if clients.is_empty() { "there is none".into() } else { clients.join(", ") }
+            ),
+            false => format!(
+                "This host's key is {fingerprint}. This line is no secret. It makes a client trust exactly the present hosts:"
+            ),
+        };
+        Ok(Answer::done(
+            format!("{introduction}\nstrongroom enroll --trust {line}"),
+            json!({ "fingerprint": fingerprint, "renewed": self.renew, "clients": clients, "line": line }),
+        ))
+    }
+}

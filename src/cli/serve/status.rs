@@ -1,0 +1,135 @@
+//! `strongroom serve status` and `logout`: who uses the service, and who has to log in again.
+
+use super::account;
+use crate::context::Context;
+use crate::hosts;
+use crate::output::{Answer, Failure, Outcome};
+use serde::Serialize;
+use serde_json::json;
+use std::collections::BTreeMap;
+use std::io::{Read, Write};
+use std::net::Shutdown;
+use std::path::{Path, PathBuf};
+use strongroom_client::protocol::LOG_OUT;
+use strongroom_client::transport::alive::{self, STATUS};
+use strongroom_client::transport::stream::Stream;
+use strongroom_model::config::Address;
+
+#[derive(clap::Args)]
+pub struct Status {
+    /// The service's socket [default: as the configuration says].
+    #[arg(long, value_name = "PATH")]
+    socket: Option<PathBuf>,
+}
+
+#[derive(Serialize)]
+pub struct Client {
+    since: String,
+    pub account: String,
+    pub process: u32,
+    pub program: String,
+    calls: u64,
+    /// Who is logged in.
+    users: String,
+}
+
+#[derive(clap::Args)]
+pub struct Logout {
+    /// The user's name.
+    name: String,
+    /// The service's socket [default: as the configuration says].
+    #[arg(long, value_name = "PATH")]
+    socket: Option<PathBuf>,
+}
+
+impl Logout {
+    pub fn run(&self, context: &mut Context) -> Outcome {
+        let socket = place(&self.socket, context)?;
+        let question = [&[LOG_OUT], self.name.as_bytes()].concat();
+        let answer = asked(&socket, &question).map_err(|error| unanswered(&socket, error))?;
+        let count: u64 = answer.parse().map_err(|_| match &*answer {
+            "" => Failure::new("This service ends no logins.")
+                .next("as root or the service's account, restart it after an update."),
+            code => Failure::new(format!(
+                "The logins ended here, but programs on other machines get them back ({code})."
+            ))
+            .next("`strongroom doctor` says why the token cannot be written."),
+        })?;
+        // Once this command has ended, C_GetSessionInfo in an idle program no longer answers from its cache.
+        std::thread::sleep(strongroom_client::pkcs11::IDLE_CHECK_INTERVAL);
+        let name = &self.name;
+        let next = "Restart or reload those that do not log in again by themselves, such as web servers.";
+        let sentence = match count {
+            0 if is_unknown(context, name) => format!("There is no user {name}, so nobody was logged out."),
+            0 => format!("{name} is logged out of all programs. None of them was at this service."),
+            1 => format!("The login of {name} ended in 1 program.\n{next}"),
+            _ => format!("The logins of {name} ended in {count} programs.\n{next}"),
+        };
+        Ok(Answer::done(sentence, json!({ "username": name, "logins": count })))
+    }
+}
+
+/// Whether the configuration's tokens can be read here, and none has this user.
+fn is_unknown(context: &mut Context, name: &str) -> bool {
+    let (Ok(library), Ok(config)) = (context.library(), context.config()) else { return false };
+    let lacks = |id| library.token(id).and_then(|token| token.user(name)).is_ok_and(|user| user.is_none());
+    !config.slots.is_empty() && config.slots.iter().all(|slot| lacks(slot.id))
+}
+
+/// The socket of the service: the one that programs with this configuration use, or that a service with it has.
+fn place(given: &Option<PathBuf>, context: &mut Context) -> Result<PathBuf, Failure> {
+    let config = context.config()?;
+    let remote =
+        config.remote.first().filter(|_| config.slots.is_empty()).and_then(|slot| match &slot.service[..] {
+            [Address::Unix(socket)] => Some(socket),
+            _ => None,
+        });
+    Ok(given.as_ref().or(remote).unwrap_or(&config.service.socket).clone())
+}
+
+fn unanswered(socket: &Path, error: std::io::Error) -> Failure {
+    Failure::new(format!("No service answers at {}: {}.", socket.display(), alive::named(error)))
+        .next("`strongroom serve` starts it; --socket names another socket.")
+}
+
+impl Status {
+    pub fn run(&self, context: &mut Context) -> Outcome {
+        if let Some(slot) = context.remote_slot()?.filter(|slot| slot.is_at_hosts() && self.socket.is_none())
+        {
+            return hosts::status(&slot);
+        }
+        let socket = place(&self.socket, context)?;
+        let clients = clients(&socket).map_err(|error| unanswered(&socket, error))?;
+        Ok(Answer::rows("clients", clients))
+    }
+}
+
+/// The clients of the service with this socket. None are shown to accounts that may not ask.
+pub fn clients(socket: &Path) -> std::io::Result<Vec<Client>> {
+    let mut names = BTreeMap::new();
+    let client = |line: &str| {
+        let mut parts = line.split('\t');
+        let since = parts.next()?.to_owned();
+        let (account, process) = (parts.next()?, parts.next()?.parse().ok()?);
+        let account = match account.parse() {
+            Ok(number) => names.entry(number).or_insert_with(|| account::name(number)).clone(),
+            Err(_) => account.to_owned(),
+        };
+        let program = parts.next()?.to_owned();
+        // A service that was started before an update may not count.
+        let calls = parts.next().and_then(|calls| calls.parse().ok()).unwrap_or_default();
+        let users = parts.next().unwrap_or_default().to_owned();
+        Some(Client { since, account, process, program, calls, users })
+    };
+    Ok(asked(socket, &[STATUS])?.lines().filter_map(client).collect())
+}
+
+fn asked(socket: &Path, question: &[u8]) -> std::io::Result<String> {
+    let mut stream = Stream::plain(strongroom_client::transport::socket::open(socket, alive::ANSWER)?);
+    stream.limit(Some(alive::ANSWER))?;
+    stream.write_all(question)?;
+    stream.socket().shutdown(Shutdown::Write)?;
+    let mut answer = Vec::new();
+    stream.read_to_end(&mut answer)?;
+    Ok(String::from_utf8_lossy(&answer).into_owned())
+}

@@ -1,0 +1,100 @@
+//! Unit files for systemd: the socket, which programs connect to, and the service, which starts with the first of them.
+
+use super::socket;
+use crate::context::Context;
+use crate::output::Failure;
+use crate::service::{
+    AFTER_NETWORK, UnitCommand, WALLS, begin, check_path, exec_start, folders, has_privileged_port,
+    hidden_folders, restart_exceptions, seal_credentials, user, user_of_server,
+};
+use std::os::unix::net::SocketAddr;
+use std::path::Path;
+use strongroom_model::config::{Config, ServiceConfig};
+
+#[derive(Clone, Copy, clap::ValueEnum)]
+pub enum Unit {
+    Service,
+    Socket,
+}
+
+impl Unit {
+    /// `config` has the options of `command` applied to it.
+    pub fn text(
+        self,
+        context: &mut Context,
+        config: &Config,
+        command: &UnitCommand,
+    ) -> Result<String, Failure> {
+        match self {
+            Unit::Service => service(context, config, command),
+            Unit::Socket => socket(context, &config.service),
+        }
+    }
+}
+
+fn socket(context: &mut Context, service: &ServiceConfig) -> Result<String, Failure> {
+    let path = listen_stream(&service.socket)?;
+    let owner = user(&context.slot()?.path)?;
+    // The service's account may ask who is connected.
+    let owner = if owner.is_empty() { owner } else { format!("Socket{owner}") };
+    Ok(format!(
+        "[Unit]\nDescription=Strongroom: programs that use its keys connect here\n\n[Socket]\n\
+         ListenStream={path}\n{owner}SocketMode={:04o}\n\n[Install]\nWantedBy=sockets.target\n",
+        socket::mode(service)
+    ))
+}
+
+/// The value of `ListenStream=`. It must be an absolute path, and systemd does not remove quotes from it.
+fn listen_stream(socket: &Path) -> Result<String, Failure> {
+    let unusable = |why: &dyn std::fmt::Display| {
+        Failure::new(format!("A unit cannot have the socket {}: {why}.", socket.display()))
+            .next("name another one with --socket, or with `socket` in [service].")
+    };
+    let path = std::path::absolute(socket).map_err(|error| unusable(&error))?;
+    let text = path.to_string_lossy();
+    check_path(&text)?;
+    if SocketAddr::from_pathname(&path).is_err() {
+        return Err(unusable(&"its absolute path is longer than 107 bytes"));
+    }
+    if text.ends_with([' ', '\\']) {
+        return Err(unusable(&"its path ends with a space or a backslash"));
+    }
+    Ok(text.replace('%', "%%"))
+}
+
+/// What the service may do: change its tokens' folders, and speak to programs on this host. Members of a cluster also
+/// speak to etcd. Monitors and clients come over the network, too.
+fn service(context: &mut Context, config: &Config, command: &UnitCommand) -> Result<String, Failure> {
+    let owner = user_of_server(&context.slot()?.path)?;
+    let ServiceConfig { listen, metrics, .. } = config.service;
+    let is_member = config.slots.iter().any(|slot| slot.cluster.is_some());
+    // No socket of systemd starts it for other machines.
+    let at_boot = if listen.is_some() { "WantedBy=multi-user.target\n" } else { "" };
+    let needs_addresses = listen.is_some() || metrics.is_some_and(|address| !address.ip().is_loopback());
+    let after_network = if needs_addresses { AFTER_NETWORK } else { "" };
+    let network = match is_member || metrics.is_some() || listen.is_some() {
+        true => "RestrictAddressFamilies=AF_UNIX AF_INET AF_INET6",
+        false => "PrivateNetwork=yes\nRestrictAddressFamilies=AF_UNIX",
+    };
+    let capabilities = match has_privileged_port(&[listen, metrics]) {
+        true => "AmbientCapabilities=CAP_NET_BIND_SERVICE\nCapabilityBoundingSet=CAP_NET_BIND_SERVICE",
+        false => "CapabilityBoundingSet=",
+    };
+    Ok(format!(
+        "[Unit]\nDescription=Strongroom: keeps keys out of the programs that use them\n\
+         Requires=strongroom-serve.socket\n{after_network}{}\n\
+         [Service]\nType=notify\n{owner}ExecStart={}\n{}Restart=on-failure\nRestartSec=1\n\
+         # A restart does not help after a wrong configuration.\n{}\
+         UMask=0077\nLimitNOFILE=100000\n\
+         # Nothing but its tokens, and the socket.\n\
+         ProtectSystem=strict\nReadWritePaths={}\n{}{network}\n\
+         {capabilities}\nRestrictSUIDSGID=yes\n{WALLS}\n\
+         [Install]\n{at_boot}Also=strongroom-serve.socket\n",
+        begin(context)?,
+        exec_start(command.words()),
+        seal_credentials(&config.slots),
+        restart_exceptions(),
+        folders(context, "-")?,
+        hidden_folders(context, command)?,
+    ))
+}

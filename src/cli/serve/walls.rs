@@ -1,0 +1,201 @@
+//! Whether programs that may connect to the service could also reach its tokens' files. Then the service would protect
+//! nothing: earlier packages gave one group both.
+
+use std::os::unix::fs::MetadataExt;
+use std::process::Command;
+use strongroom_model::config::Config;
+
+const GROUP_WRITES: u32 = 0o020;
+const OTHERS_WRITE: u32 = 0o002;
+
+/// A group that can write to a token's folder or file, and who of it may connect.
+pub struct Breach {
+    pub path: String,
+    pub group: u32,
+    who: Who,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Who {
+    /// The socket is open to all, and no list of clients limits them.
+    Everybody,
+    /// The socket has the same group.
+    WholeGroup,
+    /// Some accounts: the commands that take them out of the group.
+    Accounts(Vec<String>),
+}
+
+impl Breach {
+    /// What to do about it.
+    pub fn mend(&self) -> String {
+        match &self.who {
+            Who::Everybody => "everybody may connect: name the accounts that may in [[service.client]], or give the \
+                               socket mode 0660 and a group of its own; or give the folder mode 0700"
+                .to_owned(),
+            // systemd keeps an open socket as it is when an update brings another group for it.
+            Who::WholeGroup => "`systemctl restart strongroom-serve.socket` if its unit has another group by now \
+                   (SocketGroup=strongroom-clients), and restart the programs that connect; or give the folder mode \
+                   0700"
+                .to_owned(),
+            Who::Accounts(commands) => format!("{}, and restart what runs as them", commands.join(", ")),
+        }
+    }
+}
+
+/// Who may connect and write to the tokens' files.
+pub fn breaches(config: &Config) -> Vec<Breach> {
+    let Ok(socket) = std::fs::metadata(&config.service.socket) else { return Vec::new() };
+    let clients = config.service.clients.iter().map(|client| client.account.clone()).collect();
+    let socket = Socket { mode: socket.mode(), group: socket.gid(), clients };
+    let breaches = config.slots.iter().filter_map(|slot| {
+        let owner = std::fs::metadata(&slot.path).map_or(0, |file| file.uid());
+        slot.path.parent().into_iter().chain([&*slot.path]).find_map(|path| {
+            let group = std::fs::metadata(path).ok().filter(|file| file.mode() & GROUP_WRITES != 0)?.gid();
+            let who = socket.admits_of(group, owner, &getent)?;
+            Some(Breach { path: path.display().to_string(), group, who })
+        })
+    });
+    breaches.collect()
+}
+
+/// What decides who may connect.
+struct Socket {
+    mode: u32,
+    group: u32,
+    /// The accounts of `[[service.client]]`, by name or number. Empty: whoever can open the socket.
+    clients: Vec<String>,
+}
+
+impl Socket {
+    /// Who of a group may connect. Root and the token's `owner` do not count: the files are theirs anyway.
+    fn admits_of(&self, group: u32, owner: u32, getent: &Getent) -> Option<Who> {
+        let is_open = self.mode & OTHERS_WRITE != 0;
+        match is_open {
+            true if self.clients.is_empty() => return Some(Who::Everybody),
+            false if self.mode & GROUP_WRITES == 0 => return None,
+            false if group == self.group => return Some(Who::WholeGroup),
+            _ => {}
+        }
+        let (writers, connects) = (Group::read(group, getent), Group::read(self.group, getent));
+        let names = if self.clients.is_empty() { connects.accounts(getent) } else { self.clients.clone() };
+        let accounts = names.iter().filter_map(|name| Account::parse(getent(&["passwd", name]).trim()));
+        let commands: Vec<_> = accounts
+            .filter(|account| ![0, owner].contains(&account.number))
+            .filter(|account| is_open || connects.has(account))
+            .flat_map(|account| writers.commands_to_leave(&account))
+            .collect();
+        (!commands.is_empty()).then_some(Who::Accounts(commands))
+    }
+}
+
+/// Returns what `getent` prints for these words.
+type Getent = dyn Fn(&[&str]) -> String;
+
+fn getent(words: &[&str]) -> String {
+    let found = Command::new("getent").args(words).output().map(|found| found.stdout);
+    String::from_utf8_lossy(&found.unwrap_or_default()).into_owned()
+}
+
+struct Account {
+    name: String,
+    number: u32,
+    primary_group: u32,
+}
+
+impl Account {
+    /// From a line of `passwd`.
+    fn parse(line: &str) -> Option<Account> {
+        let [name, _, number, group, ..] = line.split(':').collect::<Vec<_>>()[..] else { return None };
+        Some(Account {
+            name: name.to_owned(),
+            number: number.parse().ok()?,
+            primary_group: group.parse().ok()?,
+        })
+    }
+}
+
+struct Group {
+    number: u32,
+    name: String,
+    /// Accounts whose primary group it is need not be listed.
+    listed: Vec<String>,
+}
+
+impl Group {
+    fn read(number: u32, getent: &Getent) -> Group {
+        let line = getent(&["group", &number.to_string()]);
+        let mut fields = line.trim().split(':');
+        let name = fields.next().unwrap_or_default().to_owned();
+        let listed = fields.nth(2).unwrap_or_default().split(',').filter(|name| !name.is_empty());
+        Group { number, name, listed: listed.map(str::to_owned).collect() }
+    }
+
+    fn has(&self, account: &Account) -> bool {
+        account.primary_group == self.number || self.listed.contains(&account.name)
+    }
+
+    /// The names of all its accounts.
+    fn accounts(&self, getent: &Getent) -> Vec<String> {
+        let all = getent(&["passwd"]);
+        let primary = all.lines().filter_map(Account::parse).filter(|one| one.primary_group == self.number);
+        let unlisted = primary.map(|one| one.name).filter(|name| !self.listed.contains(name));
+        self.listed.iter().cloned().chain(unlisted).collect()
+    }
+
+    /// Empty for an account that is not in the group.
+    fn commands_to_leave(&self, account: &Account) -> Vec<String> {
+        let name = &account.name;
+        let listed = self.listed.contains(name).then(|| format!("`gpasswd --delete {name} {}`", self.name));
+        let primary =
+            (account.primary_group == self.number).then(|| format!("`usermod --gid ANOTHER_GROUP {name}`"));
+        listed.into_iter().chain(primary).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FILES: u32 = 50;
+    const CLIENTS: u32 = 51;
+
+    fn host(words: &[&str]) -> String {
+        let lines: &[&str] = match words[0] {
+            "group" => &["strongroom:x:50:ann,ben,eve", "strongroom-clients:x:51:ann,cat,dan,strongroom"],
+            _ => &["strongroom:x:9:50", "ann:x:1:1", "ben:x:2:51", "cat:x:3:50", "dan:x:4:4", "eve:x:5:5"],
+        };
+        let is_wanted = |line: &&str| {
+            words.get(1).is_none_or(|key| line.split(':').step_by(2).take(2).any(|field| field == *key))
+        };
+        lines.iter().copied().filter(is_wanted).collect::<Vec<_>>().join("\n")
+    }
+
+    fn who(mode: u32, group: u32, clients: &[&str]) -> Option<Who> {
+        let clients = clients.iter().map(|name| (*name).to_owned()).collect();
+        Socket { mode, group, clients }.admits_of(FILES, 9, &host)
+    }
+
+    fn accounts(commands: &[&str]) -> Option<Who> {
+        Some(Who::Accounts(commands.iter().map(|command| format!("`{command}`")).collect()))
+    }
+
+    #[test]
+    fn a_primary_group_counts_on_both_sides() {
+        let commands = [
+            "gpasswd --delete ann strongroom",
+            "usermod --gid ANOTHER_GROUP cat",
+            "gpasswd --delete ben strongroom",
+        ];
+        assert_eq!(who(0o660, CLIENTS, &[]), accounts(&commands));
+        assert_eq!(who(0o660, FILES, &[]), Some(Who::WholeGroup));
+        assert_eq!(who(0o600, FILES, &[]), None);
+    }
+
+    #[test]
+    fn at_an_open_socket_the_list_of_clients_decides() {
+        assert_eq!(who(0o666, CLIENTS, &[]), Some(Who::Everybody));
+        assert_eq!(who(0o666, CLIENTS, &["dan", "5"]), accounts(&["gpasswd --delete eve strongroom"]));
+        assert_eq!(who(0o666, FILES, &["dan", "strongroom"]), None);
+        assert_eq!(who(0o660, CLIENTS, &["eve"]), None, "eve cannot open the socket");
+    }
+}

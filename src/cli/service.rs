@@ -1,0 +1,222 @@
+//! What the services of this command share: their numbers for a monitor, and the lines of their units for systemd, which run
+//! this program with the present configuration.
+
+pub mod metrics;
+pub mod newcomers;
+mod unit_command;
+
+pub use unit_command::{TypedOptions, UnitCommand};
+
+use crate::context::Context;
+use crate::output::{Failure, notice};
+use std::collections::BTreeSet;
+use std::io::ErrorKind;
+use std::net::SocketAddr;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use strongroom_base::text::{needs_escape, printable};
+use strongroom_model::config::{Config, PassphraseSource, SealConfig, SlotConfig, variable};
+
+/// A path or another word in a unit file: in quotes if it needs them (systemd.syntax(7)), and with `%` doubled, which begins
+/// a specifier (systemd.unit(5)).
+pub fn quoted(word: &str) -> String {
+    let is_plain = |c: char| c.is_alphanumeric() || "/._-+=:,@%$".contains(c);
+    let text = word.replace('%', "%%");
+    match !text.is_empty() && text.chars().all(is_plain) {
+        true => text,
+        false => format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\"")),
+    }
+}
+
+/// The command line for `ExecStart=`, where `$` begins a variable, but not in the program's path (systemd.service(5)).
+pub fn exec_start(words: &[String]) -> String {
+    let word = |(place, word): (usize, &String)| match place {
+        0 => quoted(word),
+        _ => quoted(&word.replace('$', "$$")),
+    };
+    words.iter().enumerate().map(word).collect::<Vec<_>>().join(" ")
+}
+
+/// Refuses a path that a unit file or a crontab cannot hold. A line break would end the setting, and begin another one.
+pub fn check_path(path: &str) -> Result<(), Failure> {
+    if !path.contains(needs_escape) {
+        return Ok(());
+    }
+    let what = format!(
+        "The path \"{}\" has a line break or another control character, which a unit file cannot hold.",
+        printable(path)
+    );
+    Err(Failure::new(what).next("rename the file or folder, or reach it by a symbolic link."))
+}
+
+/// The folders of all tokens as a list for a unit, with `mark` before each.
+pub fn folders(context: &mut Context, mark: &str) -> Result<String, Failure> {
+    let folder = |slot: &SlotConfig| Some(std::path::absolute(&slot.path).ok()?.parent()?.to_owned());
+    let mut folders: Vec<PathBuf> = context.config()?.slots.iter().filter_map(folder).collect();
+    folders.dedup();
+    folders.iter().try_for_each(|folder| check_path(&folder.to_string_lossy()))?;
+    let folders = folders.iter().map(|folder| quoted(&format!("{mark}{}", folder.display())));
+    Ok(folders.collect::<Vec<_>>().join(" "))
+}
+
+/// The lines of `[Unit]` that all services have. What a service needs may come late: accounts, the disks with its tokens
+/// and its configuration, and what systemd knows nothing of. So systemd has no limit for restarts.
+pub fn begin(context: &mut Context) -> Result<String, Failure> {
+    let mut mounts = format!("RequiresMountsFor={}\n", folders(context, "")?);
+    let config = context.options.config.clone().or_else(Config::place);
+    if let Some(config) = config.and_then(|config| std::path::absolute(config).ok()) {
+        mounts += &format!("RequiresMountsFor={}\n", quoted(&config.to_string_lossy()));
+    }
+    Ok(format!("After=nss-user-lookup.target\n{mounts}StartLimitIntervalSec=0\n"))
+}
+
+/// The lines of `[Unit]` for a service that needs the machine's addresses when it starts.
+pub const AFTER_NETWORK: &str = "Wants=network-online.target\nAfter=network-online.target\n";
+
+/// The exit code of a service that another start would not help. Its unit does not start it again then.
+pub const STAYS_DOWN: u8 = 78;
+
+/// Set by units that understand [`STAYS_DOWN`] as a configuration error. Without it, such errors have the usual exit code.
+const SUPERVISED: &str = "STRONGROOM_SUPERVISED";
+
+/// The lines of `[Service]` that end the restarts after a wrong configuration or command line.
+pub fn restart_exceptions() -> String {
+    format!("Environment={SUPERVISED}=1\nRestartPreventExitStatus={STAYS_DOWN} 2\n")
+}
+
+/// Marks a failure that lasts until somebody changes the configuration, so that systemd does not retry.
+pub fn misconfigured(failure: Failure) -> Failure {
+    if variable(SUPERVISED).is_some() { failure.code(STAYS_DOWN) } else { failure }
+}
+
+/// Marks the failure to bind a port as [`misconfigured`] if the unit's sandbox forbids it. A port that is in use, or an
+/// address that the machine does not have yet, is worth a retry.
+pub fn bind_failure(failure: Failure, error: &std::io::Error) -> Failure {
+    match error.raw_os_error() {
+        Some(libc::EAFNOSUPPORT | libc::EACCES) => misconfigured(failure),
+        _ => failure,
+    }
+}
+
+/// Whether binding one of these addresses needs CAP_NET_BIND_SERVICE.
+pub fn has_privileged_port(addresses: &[Option<SocketAddr>]) -> bool {
+    addresses.iter().flatten().any(|address| (1..1024).contains(&address.port()))
+}
+
+/// The lines that load the seal keys which are systemd credentials. Warns of a passphrase that the service will not have.
+pub fn seal_credentials(slots: &[SlotConfig]) -> String {
+    let mut lines = BTreeSet::new();
+    for slot in slots {
+        match &slot.seal {
+            SealConfig::Credential { name, .. } => {
+                lines.insert(format!("LoadCredentialEncrypted={}\n", name.replace('%', "%%")));
+            }
+            SealConfig::Passphrase(PassphraseSource::Environment) => notice(
+                "STRONGROOM_SEAL_PASSPHRASE is not copied into the unit, which everybody can read. Name a passphrase_file \
+                 in [slot.seal], or the service cannot open the token."
+                    .into(),
+            ),
+            _ => {}
+        }
+    }
+    lines.into_iter().collect()
+}
+
+/// What no service needs, whatever its token and its configuration. Each unit has the rest.
+///
+/// `ProtectProc=` and `PrivateUsers=` are missing, because a service names the programs that connect or hold the token's file.
+/// A service that runs as root may give files away: the files of a token belong to its owner.
+pub const WALLS: &str = "LimitCORE=0
+LimitMEMLOCK=infinity
+NoNewPrivileges=yes
+LockPersonality=yes
+MemoryDenyWriteExecute=yes
+PrivateDevices=yes
+ProtectClock=yes
+ProtectControlGroups=yes
+ProtectHostname=yes
+ProtectKernelLogs=yes
+ProtectKernelModules=yes
+ProtectKernelTunables=yes
+RestrictNamespaces=yes
+RestrictRealtime=yes
+SystemCallArchitectures=native
+SystemCallErrorNumber=EPERM
+SystemCallFilter=@system-service
+SystemCallFilter=~@privileged @resources
+SystemCallFilter=@chown
+";
+
+/// The lines that hide home and temporary folders from a service. Each is left out if the command line or the
+/// configuration names a file there.
+pub fn hidden_folders(context: &mut Context, command: &UnitCommand) -> Result<String, Failure> {
+    let names = format!("{:?} {:?}", command.words(), context.config()?);
+    let settings: [(&str, &[&str]); 2] =
+        [("ProtectHome=yes\n", &["/home/", "/root/", "/run/user/"]), ("PrivateTmp=yes\n", &["/tmp/"])];
+    let unused =
+        settings.into_iter().filter(|(_, folders)| !folders.iter().any(|folder| names.contains(folder)));
+    Ok(unused.map(|(line, _)| line).collect())
+}
+
+/// The `User=` line of a unit: the owner of the token's file. Files that root made beside it could not be opened by
+/// anybody else. Empty if the service runs as root, which gets a warning unless root owns the token.
+pub fn user(file: &Path) -> Result<String, Failure> {
+    let owner = match std::fs::metadata(file) {
+        Ok(metadata) => metadata.uid(),
+        Err(error) => likely_owner(file, &error)?,
+    };
+    Ok(if owner == 0 { String::new() } else { format!("User={owner}\n") })
+}
+
+/// The account for a token that is absent or cannot be examined: the owner of the nearest visible folder.
+fn likely_owner(file: &Path, error: &std::io::Error) -> Result<u32, Failure> {
+    let file = std::path::absolute(file).unwrap_or_else(|_| file.to_owned());
+    let folder = file.ancestors().find_map(|folder| std::fs::metadata(folder).ok());
+    let folder_owner = folder.map(|folder| folder.uid()).filter(|owner| *owner != 0);
+    let file = file.display();
+    if error.kind() != ErrorKind::NotFound {
+        let cause = format!("The owner of the token {file} is unknown: {error}");
+        let owner = folder_owner.ok_or_else(|| {
+            Failure::new(format!("{cause}. Without User=, the service would run as root."))
+                .next("run this command as the token's owner, or as root.")
+        })?;
+        notice(format!("{cause}. The unit has User={owner}, the owner of its folder."));
+        return Ok(owner);
+    }
+    let owner = folder_owner.unwrap_or_else(|| rustix::process::geteuid().as_raw());
+    notice(match owner {
+        0 => format!(
+            "There is no token yet at {file}, so the unit has no User=: this service would run as root. Create the token \
+             as the service's account, and print the unit again."
+        ),
+        _ => format!(
+            "There is no token yet at {file}. The unit has User={owner}: create the token as that account."
+        ),
+    });
+    Ok(owner)
+}
+
+/// As [`user`], for a service that others connect to: also warns if root owns the token.
+pub fn user_of_server(file: &Path) -> Result<String, Failure> {
+    let line = user(file)?;
+    if line.is_empty() && file.exists() {
+        notice(
+            "The token belongs to root, so the unit has no User=: this service would run as root, and others reach it. Give \
+             the token's folder to an account of its own, and print the unit again."
+                .into(),
+        );
+    }
+    Ok(line)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn systemd_reads_words_as_they_were() {
+        let words = ["/opt/a$b/run", "--config", "/srv/my keys/50% \"new\"\\$HOME"].map(str::to_owned);
+        let line = r#"/opt/a$b/run --config "/srv/my keys/50%% \"new\"\\$$HOME""#;
+        assert_eq!(exec_start(&words), line);
+    }
+}

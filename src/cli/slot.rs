@@ -1,0 +1,80 @@
+//! `strongroom slot`: lists the configured slots, and shares a token with a group.
+
+#[cfg(unix)]
+mod near;
+#[cfg(unix)]
+mod share;
+
+use crate::Run;
+use crate::context::Context;
+use crate::output::{Answer, Outcome};
+use serde::Serialize;
+use strongroom_model::config::{Address, RemoteSlot};
+
+#[derive(clap::Subcommand)]
+pub enum Command {
+    /// List the slots of the configuration, and what is in them.
+    List,
+    /// Show one slot's token.
+    #[cfg(unix)]
+    Info {
+        /// The slot's number; without it --slot.
+        number: Option<u64>,
+    },
+    /// Give the slot's token another label. Needs an officer.
+    #[cfg(unix)]
+    Rename {
+        /// What programs then call the token; at most 32 bytes.
+        #[arg(value_parser = crate::cluster::label)]
+        label: String,
+    },
+    /// Let the Unix users of a group use the slot's token. Needs root.
+    #[cfg(unix)]
+    Share {
+        /// The group's name or number.
+        #[arg(value_name = "GROUP")]
+        group: String,
+    },
+}
+
+#[derive(Serialize)]
+struct Row {
+    slot: u64,
+    state: &'static str,
+    label: String,
+    serial: String,
+    file: String,
+    seal: String,
+    /// The switches that are on in [slot.allow].
+    loosened: String,
+}
+
+/// A slot whose token is at a service. Its state is known there.
+fn remote_row(slot: &RemoteSlot) -> Row {
+    let file = slot.service.iter().map(Address::with_scheme).collect::<Vec<_>>().join(" ");
+    let (label, serial, seal, loosened) = Default::default();
+    Row { slot: slot.id, state: "at a service", label, serial, file, seal, loosened }
+}
+
+impl Run for Command {
+    fn run(&self, context: &mut Context) -> Outcome {
+        match self {
+            Command::List => {
+                let mut rows = Vec::new();
+                #[cfg(unix)]
+                rows.extend(near::rows(context)?);
+                rows.extend(context.config()?.remote.iter().map(remote_row));
+                Ok(Answer::rows("slots", rows))
+            }
+            #[cfg(unix)]
+            Command::Rename { label } => near::rename(context, label),
+            #[cfg(unix)]
+            Command::Share { group } => share::share(context, group),
+            #[cfg(unix)]
+            Command::Info { number } => {
+                context.options.slot = number.or(context.options.slot);
+                crate::token::described(context)
+            }
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! `slot share`: shares a token between several Unix users of one group. Files that are made later are shared as
+//! well: those beside the token through the folder's setgid bit (`store::share`), and a rotated seal because it
+//! keeps its mode.
+
+use crate::context::Context;
+use crate::output::{Answer, Failure, Outcome};
+use serde_json::json;
+use std::fs::{self, Permissions};
+use std::io::Result;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use strongroom_token::store::real_path;
+
+/// The id of a group, given by its name or number.
+fn number(group: &str) -> Option<u32> {
+    let found = Command::new("getent").args(["group", group]).output().ok()?;
+    String::from_utf8(found.stdout).ok()?.split(':').nth(2)?.trim().parse().ok()
+}
+
+/// Root may run this in a folder where others can write. So it never follows a link that one of them put there.
+fn give(path: &Path, owner: Option<u32>, group: u32, mode: u32) -> Result<()> {
+    let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK;
+    let file = fs::OpenOptions::new().read(true).custom_flags(flags).open(path)?;
+    // The group changes first: the old group never gets the new mode.
+    fchown(&file, owner, Some(group))?;
+    file.set_permissions(Permissions::from_mode(mode))
+}
+
+/// Gives a folder to the group, and those files in it that belong to the token or are backups.
+fn give_folder(folder: &Path, group: u32, is_ours: impl Fn(&str) -> bool) -> Result<()> {
+    give(folder, None, group, 0o2770)?;
+    for entry in fs::read_dir(folder)? {
+        let entry = entry?;
+        if entry.file_type()?.is_file() && entry.file_name().to_str().is_some_and(&is_ours) {
+            give(&entry.path(), None, group, 0o660)?;
+        }
+    }
+    Ok(())
+}
+
+/// The nearest folder above this one that other users cannot enter.
+fn closed_above(folder: &Path) -> Option<PathBuf> {
+    let is_closed = |folder: &&Path| fs::metadata(folder).is_ok_and(|found| found.mode() & 0o001 == 0);
+    folder
+        .ancestors()
+        .skip(1)
+        .filter(|above| !above.as_os_str().is_empty())
+        .find(is_closed)
+        .map(Path::to_owned)
+}
+
+pub fn share(context: &mut Context, group: &str) -> Outcome {
+    let token = context.present_token()?;
+    let seal = context.slot()?.seal.file().map(Path::to_owned);
+    let gid = number(group).ok_or_else(|| {
+        Failure::new(format!("There is no group {group} on this host."))
+            .next(format!("`groupadd {group}` makes it."))
+    })?;
+    let file =
+        real_path(token.path()).map_err(|e| Failure::new(format!("{}: {e}.", token.path().display())))?;
+    let folder = file.parent().unwrap_or(Path::new("/"));
+    let stem = file.file_stem().unwrap_or_default().to_string_lossy().into_owned();
+    let is_ours =
+        |name: &str| name.starts_with(&stem) && !name.ends_with(".seal") && !name.ends_with(".toml");
+    let others = || fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.file_name());
+    let stranger = others().find(|name| {
+        let name = name.to_string_lossy();
+        !name.starts_with(&stem)
+            && !name.starts_with("token")
+            && name != "backups"
+            && !name.ends_with(".toml")
+    });
+    if let Some(stranger) = stranger {
+        return Err(Failure::new(format!(
+            "{} has other things in it, such as {}; nothing was changed.",
+            folder.display(),
+            stranger.to_string_lossy()
+        ))
+        .next("give the token a folder of its own: the group will be able to write there."));
+    }
+    if let Some(closed) = closed_above(folder) {
+        return Err(Failure::new(format!("No other user can pass {}; nothing was changed.", closed.display()))
+            .next("put the token where they can, such as /var/lib/strongroom, and name it as `path` for all of them."));
+    }
+    let given = (|| {
+        // Begins with the step that only root can do, so that nothing has changed if it fails.
+        seal.iter().try_for_each(|seal| give(&real_path(seal)?, Some(0), gid, 0o640))?;
+        give_folder(folder, gid, is_ours)?;
+        let backups = folder.join("backups");
+        if backups.is_dir() { give_folder(&backups, gid, |_| true) } else { Ok(()) }
+    })();
+    given.map_err(|e| {
+        Failure::new(format!("{}: {e}.", folder.display()))
+            .next("run this as root: the seal key becomes root's.")
+    })?;
+    let sentence = format!(
+        "The Unix users of the group {group} share the token {}.\nNext: `usermod -aG {group} NAME` for each of them, who \
+         then logs in anew; and one configuration for all, /etc/strongroom/config.toml.",
+        file.display()
+    );
+    Ok(Answer::done(sentence, json!({ "group": group, "file": file, "seal": seal })))
+}

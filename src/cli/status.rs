@@ -1,0 +1,57 @@
+//! `strongroom status`: what the token is. `token.rs` describes one whose file is on this machine.
+
+use crate::Run;
+use crate::context::Context;
+use crate::output::{Answer, Outcome};
+use serde::Serialize;
+use strongroom_model::config::RemoteSlot;
+
+#[derive(clap::Args)]
+pub struct Status {}
+
+/// A token at a service, as every program sees it.
+#[derive(Serialize)]
+struct AtService {
+    slot: u64,
+    service: String,
+    initialized: bool,
+    label: String,
+    serial: String,
+    version: &'static str,
+    writable: bool,
+    password_bytes: String,
+}
+
+fn at_service(context: &mut Context, slot: &RemoteSlot) -> Outcome {
+    let info = context.session()?.info()?;
+    let (id, service) = (slot.id, slot.place());
+    let description = AtService {
+        slot: id,
+        service: service.clone(),
+        initialized: !info.serial.is_empty(),
+        label: info.label,
+        serial: info.serial,
+        version: env!("CARGO_PKG_VERSION"),
+        writable: info.flags & cryptoki_sys::CKF_WRITE_PROTECTED == 0,
+        password_bytes: format!("{} to {}", info.min_pin_length, info.max_pin_length),
+    };
+    let place = format!("The token of slot {id} is at the service {service}.");
+    if !description.initialized {
+        let next = "There is none yet.\nNext: `strongroom init` makes it, as the service's account.";
+        return Ok(Answer::done(format!("{place} {next}"), description));
+    }
+    let fields = Answer::record(&description).for_people();
+    Ok(Answer::done(format!("{place}\n{}", String::from_utf8_lossy(&fields)), description))
+}
+
+impl Run for Status {
+    fn run(&self, context: &mut Context) -> Outcome {
+        match context.remote_slot()? {
+            Some(slot) => at_service(context, &slot),
+            #[cfg(unix)]
+            None => crate::token::described(context),
+            #[cfg(windows)]
+            None => Err(context.not_enrolled()),
+        }
+    }
+}

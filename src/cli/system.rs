@@ -1,0 +1,78 @@
+//! What Linux does in its own way. `windows/system.rs` has the same names.
+
+pub use std::os::unix::fs::FileExt;
+pub use strongroom_token::store::real_path;
+
+use std::fs::{File, Metadata, OpenOptions, Permissions};
+use std::io;
+use std::os::fd::AsFd;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
+use std::path::{Path, PathBuf};
+use strongroom_model::config::{Config, base};
+use tempfile::NamedTempFile;
+
+/// Who may change the machine's files.
+pub const ADMINISTRATOR: &str = "root";
+
+/// The keys that end what a person types.
+pub const END_OF_INPUT: &str = "Ctrl-D";
+
+/// The variable that names the folder for temporary files.
+pub const TEMPORARY_FOLDER: &str = "TMPDIR";
+
+/// Options for writing. Only the owner may read a file that they make.
+pub fn private_file() -> OpenOptions {
+    let mut options = OpenOptions::new();
+    options.write(true).mode(0o600);
+    options
+}
+
+/// Gives a draft the owner and the permissions of the file that it will replace. False if this account may not.
+pub fn inherit(draft: &File, before: &Metadata) -> io::Result<bool> {
+    let own = draft.metadata()?;
+    if (own.uid(), own.gid()) != (before.uid(), before.gid())
+        && fchown(draft, Some(before.uid()), Some(before.gid())).is_err()
+    {
+        return Ok(false);
+    }
+    draft.set_permissions(Permissions::from_mode(before.mode() & 0o777)).map(|()| true)
+}
+
+/// Puts a draft in the place of a file, which need not be there.
+pub fn replace(draft: NamedTempFile, path: &Path) -> io::Result<()> {
+    draft.persist(path).map(drop).map_err(|error| error.error)
+}
+
+pub fn others_can_write(file: &Metadata) -> bool {
+    file.mode() & 0o022 != 0
+}
+
+pub fn standard_input() -> io::Result<File> {
+    io::stdin().as_fd().try_clone_to_owned().map(File::from)
+}
+
+/// The length of a file. `None` for a pipe or a device.
+pub fn length(file: &File) -> io::Result<Option<u64>> {
+    file.metadata().map(|file| file.is_file().then_some(file.len()))
+}
+
+/// The configuration that this account's programs read. Only root changes the one for all.
+pub fn usual_configuration() -> PathBuf {
+    let for_all = PathBuf::from("/etc/strongroom/config.toml");
+    let own = base("XDG_CONFIG_HOME", ".config").map(|folder| folder.join("strongroom/config.toml"));
+    let own = own.filter(|_| !rustix::process::geteuid().is_root());
+    Config::place().or(own).unwrap_or(for_all)
+}
+
+/// A path as a shell takes it.
+pub fn quoted(path: &Path) -> String {
+    let name = path.display().to_string();
+    shlex::try_quote(&name).map(|name| name.into_owned()).unwrap_or(name)
+}
+
+/// Whether standard error goes to systemd's journal. systemd names the device and inode of the stream that it
+/// reads; standard error may have been redirected since.
+pub fn goes_to_journal() -> bool {
+    let stream = std::env::var("JOURNAL_STREAM").unwrap_or_default();
+    std::fs::metadata("/proc/self/fd/2").is_ok_and(|file| stream == format!("{}:{}", file.dev(), file.ino()))
+}

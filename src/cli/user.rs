@@ -1,0 +1,409 @@
+//! `strongroom user`: the users and officers of the token.
+
+mod configured;
+mod logged_out;
+
+use crate::context::{Context, Person};
+use crate::identity::{RoleName, ask, noun, of_file};
+use crate::login::terminal;
+use crate::output::{Answer, Failure, Outcome, notice};
+use crate::wording::user_unchanged;
+use crate::{Run, ignored, replicate};
+use serde::Serialize;
+use serde_json::json;
+use std::collections::HashMap;
+use std::io::IsTerminal;
+use std::path::{Path, PathBuf};
+use strongroom_base::error::Error;
+use strongroom_crypto::Secret;
+use strongroom_model::Id;
+use strongroom_model::config::ResetPolicy;
+use strongroom_model::token::Role;
+use strongroom_token::Part;
+use strongroom_token::records::host;
+
+#[derive(clap::Subcommand)]
+pub enum Command {
+    /// Everyone who can log in, and this host (AU). Needs no login.
+    ///
+    /// PASSWORD is `given` if an officer or `strongroom init` set it, and `own` once the user has changed it.
+    List,
+    /// Make a user. Needs an officer.
+    ///
+    /// The officer's password comes from STRONGROOM_OFFICER_PASSWORD or --officer-password-file, the new
+    /// user's from --new-password-file, --password-file, STRONGROOM_NEW_PASSWORD or STRONGROOM_PASSWORD, in this order.
+    /// What is not there is asked for.
+    Create {
+        /// The user's name: 1 to 64 letters, digits and . _ - @
+        name: String,
+        /// What the user may do.
+        #[arg(long, value_enum, ignore_case = true, default_value = "CU")]
+        role: RoleName,
+        /// A file with the new user's password.
+        #[arg(long, value_name = "FILE")]
+        new_password_file: Option<PathBuf>,
+    },
+    /// Delete a user. Needs an officer; who is logged in as the user is logged out everywhere.
+    Delete {
+        /// The user's name or id.
+        name: String,
+        /// Destroy the user's private objects too: without the user nobody can open them.
+        #[arg(long)]
+        destroy_objects: bool,
+    },
+    /// Give a user another name; password and keys stay. Needs an officer.
+    ///
+    /// Two hosts of a cluster that did not hear each other may have made two users of one name: `user list` says so,
+    /// and the id there names each of them, here and for `user delete`.
+    Rename {
+        /// The present name, or the id.
+        #[arg(value_name = "USER")]
+        who: String,
+        /// The new name: 1 to 64 letters, digits and . _ - @
+        name: String,
+    },
+    /// Lock a user now, and end all their logins: for a stolen password. Needs an officer.
+    ///
+    /// The user's password and keys stay, and others go on using the keys that are shared with them. `user unlock` or a new password ends the lock.
+    Lock {
+        /// The user's name or id.
+        name: String,
+    },
+    /// End a user's lock; the password stays. Needs an officer.
+    Unlock {
+        /// The user's name or id.
+        name: String,
+    },
+    /// Take a user with the password to a clone of this token, a cluster that was made as a copy of this one. Needs
+    /// an officer here and there.
+    Replicate {
+        /// The user's name.
+        name: String,
+        #[command(flatten)]
+        to: replicate::To,
+    },
+    /// Open what was encrypted for a password that you had earlier: in a backup, or on a host that was cut off.
+    FormerPassword {
+        /// A file with the former password.
+        #[arg(long, value_name = "FILE")]
+        former_password_file: Option<PathBuf>,
+    },
+    /// Change your own password, or give somebody a new one as an officer. It also ends that user's lock.
+    #[command(visible_alias = "set-password")]
+    ChangePassword {
+        /// The user who gets the new password [default: yourself].
+        name: Option<String>,
+        /// A file with the new password.
+        #[arg(long, value_name = "FILE")]
+        new_password_file: Option<PathBuf>,
+        /// With reset policy `destroys`: destroy the user's private objects, as an officer's new password does.
+        #[arg(long)]
+        destroy_objects: bool,
+        /// Log the user out of all programs, on all hosts: for a password that somebody else may know.
+        #[arg(long)]
+        end_logins: bool,
+    },
+}
+
+impl Run for Command {
+    fn run(&self, context: &mut Context) -> Outcome {
+        match self {
+            Command::List => list(context),
+            Command::Create { name, role, new_password_file } => {
+                create(context, name, (*role).into(), new_password_file.as_deref())
+            }
+            Command::Delete { name, destroy_objects } => delete(context, name, *destroy_objects),
+            Command::Rename { who, name } => rename(context, who, name),
+            Command::Lock { name } => lock(context, name),
+            Command::Unlock { name } => unlock(context, name),
+            Command::FormerPassword { former_password_file } => {
+                recall(context, former_password_file.as_deref())
+            }
+            Command::Replicate { name, to } => replicate::user(context, name, to),
+            Command::ChangePassword { name, new_password_file, destroy_objects, end_logins } => {
+                let (name, file) = (name.as_deref(), new_password_file.as_deref());
+                change_password(context, name, file, *destroy_objects, *end_logins)
+            }
+        }
+    }
+}
+
+#[derive(Serialize)]
+struct Row {
+    username: String,
+    role: &'static str,
+    locked: bool,
+    failures: u32,
+    /// `given` if an officer chose it, `own` if the user did; empty for the host.
+    password: &'static str,
+    id: String,
+    /// What an officer's part in resets is; only for the reset policy `quorum`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    resets: Option<&'static str>,
+    /// What to do if two users have the same name.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    note: Option<String>,
+}
+
+fn list(context: &mut Context) -> Outcome {
+    let is_for_terminal = !context.options.json && std::io::stdout().is_terminal();
+    let token = context.ready_token()?;
+    let quorum = matches!(token.reset_policy()?, ResetPolicy::Quorum { .. });
+    let all = token.users()?;
+    // If two users have the same name, the one with the lower id is found by it.
+    let mut first: HashMap<&str, Id> = HashMap::new();
+    for user in &all {
+        let id = first.entry(&user.name).or_insert(user.id);
+        *id = user.id.min(*id);
+    }
+    let twin = |name: &str, id: Id| first.get(name).is_some_and(|first| *first < id);
+    let any = all.iter().any(|user| twin(&user.name, user.id));
+    let note = |name: &str, id: Id| {
+        let note = || format!("another {name} is found by this name: `strongroom user rename {id} NEW-NAME`");
+        any.then(|| if twin(name, id) { note() } else { String::new() })
+    };
+    let users = all.iter().map(|user| Row {
+        note: note(&user.name, user.id),
+        username: user.name.clone(),
+        role: user.role.short(),
+        locked: user.locked,
+        failures: user.failures,
+        password: if user.given { "given" } else { "own" },
+        id: user.id.to_string(),
+        resets: quorum.then(|| user.part.map_or("", part)),
+    });
+    let host = token.appliance()?.map(|host| Row {
+        username: host::NAME.into(),
+        role: Role::Appliance.short(),
+        locked: false,
+        failures: 0,
+        password: "",
+        id: host.id.to_string(),
+        resets: quorum.then_some(""),
+        note: any.then(String::new),
+    });
+    let mut rows: Vec<_> = users.chain(host).collect();
+    rows.sort_by(|a, b| a.username.cmp(&b.username));
+    if is_for_terminal && rows.iter().any(|row| row.password == "given") {
+        notice("\"given\": an officer or `strongroom init` set the password. `strongroom user change-password` makes it the user's own.".into());
+    }
+    Ok(Answer::rows("users", rows))
+}
+
+/// An officer's part in resets, in words.
+fn part(part: Part) -> &'static str {
+    match part {
+        Part::Holds => "takes part",
+        Part::Given => "needs a password of their own",
+        Part::Waits => "needs the others' approval",
+    }
+}
+
+fn create(context: &mut Context, name: &str, role: Role, file: Option<&Path>) -> Outcome {
+    let officer = context.officer(file.is_none())?;
+    let slot = context.slot()?;
+    let password = context.options.identity.new_password(&slot, file, name, false)?;
+    let token = context.ready_token()?;
+    let id = token
+        .create_user(officer.access(), name, role, &password)
+        .map_err(|error| user_unchanged(context, error, &format!("{name} was not made")))?;
+    let data = json!({ "username": name, "role": role.short(), "id": id.to_string() });
+    let mut sentence = format!("{name} can log in now: {}.", noun(role));
+    if token.user(name)?.is_some_and(|user| user.part == Some(Part::Given)) {
+        sentence += "\nFor a part in resets the officer changes the password first: \
+                     `strongroom user change-password`.";
+    }
+    Ok(Answer::done(sentence, data))
+}
+
+fn delete(context: &mut Context, name: &str, destroy: bool) -> Outcome {
+    let officer = context.officer(false)?;
+    let token = context.ready_token()?;
+    let user = token.user(name)?;
+    let owns = user.as_ref().is_some_and(|user| user.role == Role::User);
+    let destroyed = token.delete_user(officer.access(), name, destroy).map_err(|error| {
+        let failure = user_unchanged(context, error, &format!("{name} was not deleted"));
+        match error {
+            Error::ActionProhibited if owns => failure.next(
+                "--destroy-objects destroys what the user owns, for good; or let the user move it elsewhere first.",
+            ),
+            _ => failure,
+        }
+    })?;
+    let (places, remark) = configured::left_in_configuration(context, user)?;
+    let data = json!({ "username": name, "destroyed_objects": destroyed, "configuration": places });
+    let sentence = format!("{name} is deleted, and {destroyed} private objects with the user.{remark}");
+    Ok(Answer::done(sentence, data))
+}
+
+fn rename(context: &mut Context, user: &str, name: &str) -> Outcome {
+    let officer = context.officer(false)?;
+    let token = context.ready_token()?;
+    let former = token.user(user)?;
+    token
+        .rename_user(officer.access(), user, name)
+        .map_err(|error| user_unchanged(context, error, &format!("{user} was not renamed")))?;
+    let (places, remark) = configured::left_in_configuration(context, former)?;
+    Ok(Answer::done(
+        format!("{user} is {name} now, with the same password and keys.{remark}"),
+        json!({ "username": name, "configuration": places }),
+    ))
+}
+
+fn lock(context: &mut Context, name: &str) -> Outcome {
+    let officer = context.officer(false)?;
+    let token = context.ready_token()?;
+    token
+        .lock_user(officer.access(), name)
+        .map_err(|error| user_unchanged(context, error, &format!("{name} was not locked")))?;
+    Ok(Answer::done(
+        format!(
+            "{name} is locked, and logged out everywhere.\nAfter `strongroom user unlock {name}` the same password is \
+             right again; `strongroom user set-password {name}` gives a new one. Either way, programs must log in again."
+        ),
+        json!({ "username": name }),
+    ))
+}
+
+fn unlock(context: &mut Context, name: &str) -> Outcome {
+    let officer = context.officer(false)?;
+    let token = context.ready_token()?;
+    let was_locked = token.user(name)?.is_some_and(|user| user.locked);
+    token
+        .unlock(officer.access(), name)
+        .map_err(|error| user_unchanged(context, error, &format!("{name} was not unlocked")))?;
+    let sentence = match was_locked {
+        true => format!("{name} is unlocked."),
+        false => format!("{name} was not locked; earlier wrong passwords count no more."),
+    };
+    Ok(Answer::done(sentence, json!({ "username": name })))
+}
+
+fn change_password(
+    context: &mut Context,
+    name: Option<&str>,
+    file: Option<&Path>,
+    destroy_objects: bool,
+    end_logins: bool,
+) -> Outcome {
+    if let Some(remote) = context.remote_slot()? {
+        let place = remote.place();
+        return Err(Failure::new(format!("The token of slot {} is at the service {place}, and a client cannot change a password.", remote.id))
+            .next("run this command on a host that has the token, as the service's account and with the service's configuration; add --user NAME to change that user's own password."));
+    }
+    let own = whose(context, name)?;
+    let (name, token) = match own {
+        Whose::Own(person) => {
+            ignored::unless(false, "--destroy-objects", "changing your own password keeps your objects");
+            return change_own(context, &person, file, end_logins);
+        }
+        Whose::Of(name) => (name, context.ready_token()?),
+    };
+    let owns = token.user(&name)?.is_some_and(|user| user.role == Role::User);
+    let destroys = owns && token.reset_policy()? == ResetPolicy::Destroys;
+    ignored::unless(
+        destroys,
+        "--destroy-objects",
+        "only the reset policy destroys removes a crypto user's objects",
+    );
+    if destroys && !destroy_objects {
+        return Err(Failure::new(format!(
+            "The reset policy is destroys: with a new password by an officer {name} loses all private objects; \
+             nothing was changed."
+        ))
+        .next(format!("`strongroom user unlock {name}` ends a lock and keeps them; --destroy-objects goes on.")));
+    }
+    let officer = context.officer(file.is_none())?;
+    let slot = context.slot()?;
+    let password = context.options.identity.new_password(&slot, file, &name, false)?;
+    let ended = token
+        .give_password(officer.access(), &name, &password, end_logins)
+        .map_err(|error| user_unchanged(context, error, &format!("{name} has no new password")))?;
+    let sentence = format!("{name} has a new password and is not locked.");
+    Ok(with_logins(context, sentence, (&name, ended), &format!("user set-password {name}")))
+}
+
+/// Says what becomes of programs that are logged in as a user with a new password. `command` gave it.
+fn with_logins(
+    context: &mut Context,
+    sentence: String,
+    (name, ended): (&str, bool),
+    command: &str,
+) -> Answer {
+    let programs = if ended { logged_out::programs(context) } else { Vec::new() };
+    let logins = match (ended, programs.join(", ")) {
+        (true, programs) if programs.is_empty() => format!("{name} is logged out of all other programs."),
+        (true, programs) => format!(
+            "{name} is logged out of all other programs. Restart those that were logged in as {name}; these use the \
+             token: {programs}."
+        ),
+        (false, _) => format!(
+            "Programs that are logged in as {name} stay so; `strongroom {command} --end-logins` ends that.\nServers that log \
+             in again in each new worker, such as nginx and Apache, fail until they have the new password and are restarted."
+        ),
+    };
+    let data = json!({ "username": name, "logins_ended": ended, "programs": programs });
+    Answer::done(format!("{sentence}\n{logins}"), data)
+}
+
+fn recall(context: &mut Context, file: Option<&Path>) -> Outcome {
+    let person = context.anyone()?;
+    let name = person.login.name.clone();
+    let former = match file {
+        Some(file) => of_file(file)?,
+        None => ask(&format!("Former password of {name}"), "--former-password-file")?,
+    };
+    context.ready_token()?.recall(person.access(), &former).map_err(|error| match error {
+        Error::PinIncorrect | Error::ActionProhibited => Failure::new("Nothing was opened by this password."),
+        other => other.into(),
+    })?;
+    let sentence = format!("{name} opens now what was encrypted for this former password.");
+    Ok(Answer::done(sentence, json!({ "username": name })))
+}
+
+enum Whose {
+    Own(Person),
+    Of(String),
+}
+
+/// Whether the password to change is the acting user's own. If it is not, an officer gives the new one.
+fn whose(context: &mut Context, name: Option<&str>) -> Result<Whose, Failure> {
+    let Some(name) = name else { return context.anyone().map(Whose::Own) };
+    let logged_in = context.logged_in()?.map(|login| login.name.clone());
+    let acting = logged_in.or_else(|| context.options.identity.given_name());
+    // A password that is given is another one's: the terminal's login has its own.
+    let is_given = context.options.identity.gives_password(None, false);
+    let held = if is_given { None } else { context.terminal() };
+    let acting = acting.or_else(|| Some(held?.name.clone()));
+    match acting.as_deref() == Some(name) {
+        true => context.anyone().map(Whose::Own),
+        false => Ok(Whose::Of(name.to_owned())),
+    }
+}
+
+/// Changes the user's own password as C_SetPIN does: it needs the present one, and no officer.
+fn change_own(context: &mut Context, person: &Person, file: Option<&Path>, end_logins: bool) -> Outcome {
+    let name = person.login.name.clone();
+    let identity = context.options.identity.clone();
+    let old = identity.present_password(person)?;
+    if !end_logins && context.ready_token()?.user(&name)?.is_some_and(|user| user.given) {
+        logged_out::confirm(&name, &logged_out::programs(context))?;
+    }
+    let new = identity.new_password(&context.slot()?, file, &name, true)?;
+    // With the name in front, a colon in a password belongs to the password.
+    let named = |password: &Secret| Secret::from([name.as_bytes(), b":", password].concat());
+    let ended = context
+        .library()?
+        .change_password(person.session, &named(&old), &named(&new), end_logins)
+        .map_err(|error| user_unchanged(context, error, &format!("{name} has no new password")))?;
+    let mut sentence = format!("{name} has a new password.");
+    if context.ready_token()?.user(&name)?.is_some_and(|user| user.part == Some(Part::Waits)) {
+        sentence += "\nFor a part in resets the other officers say yes: \
+                     `strongroom reset request` and `approve` with this officer's name.";
+    }
+    if context.terminal().is_some_and(|held| held.name == name) {
+        terminal::end(&context.token_name()?);
+        sentence += "\nThis terminal is logged out: `strongroom login` takes the new password.";
+    }
+    Ok(with_logins(context, sentence, (&name, ended), &format!("user change-password --user {name}")))
+}

@@ -1,0 +1,51 @@
+//! Where the configuration names a user. It knows names and no ids: after a rename or a deletion, it means nobody, or
+//! whoever gets the name next.
+
+use crate::context::Context;
+use crate::output::Failure;
+use strongroom_model::config::Config;
+use strongroom_token::UserInfo;
+
+/// The places that name this user for a slot, in the configuration's own words.
+fn places(config: &Config, slot: u64, name: &str) -> Vec<String> {
+    let mut places = Vec::new();
+    for slot in config.slots.iter().filter(|one| one.id == slot) {
+        for (option, default) in
+            [("default_user", &slot.default_user), ("default_officer", &slot.default_officer)]
+        {
+            if default == name {
+                places.push(option.to_owned());
+            }
+        }
+    }
+    for client in &config.service.clients {
+        if client.users.iter().any(|user| user == name) {
+            places.push(format!("users in [[service.client]] of the account {}", client.account));
+        }
+    }
+    if config.kms.users.iter().any(|user| user.name == name) {
+        places.push("name in [[kms.user]]".into());
+    }
+    places
+}
+
+/// The places that still name a user who was renamed or deleted, and a sentence about them on a line of its own: empty if
+/// there are none.
+pub fn left_in_configuration(
+    context: &mut Context,
+    former: Option<UserInfo>,
+) -> Result<(Vec<String>, String), Failure> {
+    let (slot, name) = (context.slot_id(), former.map_or_else(String::new, |user| user.name));
+    let places = places(context.config()?, slot, &name);
+    let is_default = places.iter().any(|place| place.starts_with("default_"));
+    let until_then = if is_default { " Until then a PIN without a name logs in nobody." } else { "" };
+    let sentence = match places[..] {
+        [] => String::new(),
+        _ => format!(
+            "\nThe configuration still says {name}, and would let in a new user of that name: {}. Correct it, and restart \
+             what reads it.{until_then}",
+            places.join("; ")
+        ),
+    };
+    Ok((places, sentence))
+}

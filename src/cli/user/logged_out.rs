@@ -1,0 +1,47 @@
+//! The programs that a new password logs out. Each program alone knows as whom it is logged in, so all are named that use
+//! the token on this host, and all clients of the token.
+
+use crate::ask;
+use crate::context::Context;
+use crate::output::Failure;
+use crate::serve::status;
+use strongroom_token::store::users_of;
+
+/// The name of this command, which is also that of the service.
+const SERVICE: &str = "strongroom";
+
+/// The other programs that have the token's file open, and the clients of the service, such as `nginx (process 812)`. None
+/// where that cannot be found out.
+pub fn programs(context: &mut Context) -> Vec<String> {
+    let (Ok(token), Ok(config)) = (context.token(), context.config()) else { return Vec::new() };
+    let named = |process: u32| {
+        let name = std::fs::read_to_string(format!("/proc/{process}/comm")).unwrap_or_default();
+        (name.trim_end().to_owned(), process)
+    };
+    let mut all: Vec<_> = users_of(token.path()).into_iter().map(named).collect();
+    if all.iter().any(|(name, _)| name == SERVICE) {
+        let clients = status::clients(&config.service.socket).unwrap_or_default();
+        let here = clients.into_iter().filter(|client| !client.account.starts_with("client "));
+        all.extend(here.map(|client| (client.program, client.process)));
+    }
+    // Their programs may be at any host.
+    let clients =
+        token.clients().unwrap_or_default().into_iter().map(|client| format!("programs on {}", client.name));
+    all.into_iter().map(|(name, process)| format!("{name} (process {process})")).chain(clients).collect()
+}
+
+/// Asks at the terminal whether to go on. Scripts go on.
+pub fn confirm(name: &str, programs: &[String]) -> Result<(), Failure> {
+    if programs.is_empty() || !ask::is_somebody_there() {
+        return Ok(());
+    }
+    let agrees = ask::agrees(format_args!(
+        "An officer gave {name} the present password, so the new one brings new keys. It logs {name} out of all running \
+         programs, which have to be restarted.\nThese use the token now: {}.\nChange the password? [yes/no] ",
+        programs.join(", ")
+    ));
+    match agrees {
+        true => Ok(()),
+        false => Err(Failure::new(format!("{name} has no new password; nothing was changed."))),
+    }
+}

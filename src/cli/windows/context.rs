@@ -1,0 +1,36 @@
+//! What stands in for `context/near.rs`: Windows has no token of its own, and its terminals hold no login.
+
+use super::Context;
+use crate::identity::Held;
+use crate::output::Failure;
+use std::rc::Rc;
+use strongroom_client::admin::Session;
+
+#[derive(Default)]
+pub(super) struct Near {}
+
+impl Near {
+    pub(super) fn close(&mut self) {}
+}
+
+impl Context {
+    pub fn terminal(&mut self) -> Option<Rc<Held>> {
+        None
+    }
+
+    pub fn end_terminal_login(&mut self) {}
+
+    pub(super) fn near_session(&mut self) -> Result<Session, Failure> {
+        Err(self.not_enrolled())
+    }
+
+    /// The failure for a slot that names no hosts.
+    pub fn not_enrolled(&mut self) -> Failure {
+        if self.config().is_ok_and(|config| config.remote.is_empty()) {
+            return Failure::new("This machine is no client of a token yet.")
+                .next("on one of the token's hosts, `serve enroll` prints a line for `strongroom enroll`.");
+        }
+        Failure::new(format!("The configuration names no hosts for slot {}.", self.slot_id()))
+            .next("name the slot with --slot; `strongroom slot list` shows them.")
+    }
+}

@@ -1,0 +1,107 @@
+//! `strongroom windows link`: a certificate in Windows' store that names its key in the token.
+//!
+//! The link holds the key's CKA_UNIQUE_ID. A rotation moves the label to the new version, which the certificate does not match.
+
+use super::{calls, machine, refused};
+use crate::Run;
+use crate::certificate::names::rfc4514;
+use crate::certificate::sign::candidates;
+use crate::certificate::validity::preference;
+use crate::certificate::{bytes, last_day};
+use crate::context::Context;
+use crate::key::find::find_one;
+use crate::output::{Answer, Failure, Outcome, notice};
+use cryptoki_sys::{CKA_LABEL, CKA_PUBLIC_KEY_INFO, CKA_UNIQUE_ID, CKO_PRIVATE_KEY};
+use serde_json::json;
+use std::path::PathBuf;
+use std::time::SystemTime;
+use strongroom_base::error::printable;
+use strongroom_base::format::hex;
+use strongroom_crypto::Hash;
+use strongroom_model::config::windows::PROVIDER;
+use strongroom_model::config::{Config, RemoteSlot};
+use x509_parser::parse_x509_certificate;
+
+#[derive(clap::Args)]
+pub struct Link {
+    /// The key's label or its id.
+    key: String,
+    /// A file with the key's certificate [default: the valid one in the token that ends last].
+    #[arg(value_name = "CERTIFICATE-FILE")]
+    certificate: Option<PathBuf>,
+    /// Take the machine's store, for services, and not this account's. Needs an administrator.
+    #[arg(long)]
+    machine: bool,
+}
+
+impl Run for Link {
+    fn run(&self, context: &mut Context) -> Outcome {
+        let session = context.user_session()?;
+        let key = find_one(&session, &self.key, &[CKO_PRIVATE_KEY])?;
+        let text =
+            |kind| bytes(&session, key, kind).map(|value| String::from_utf8_lossy(&value).into_owned());
+        let (label, id) = (text(CKA_LABEL)?, text(CKA_UNIQUE_ID)?);
+        let info = bytes(&session, key, CKA_PUBLIC_KEY_INFO)?;
+        let found = candidates(&session, self.certificate.as_deref())?;
+        let now = SystemTime::now();
+        let (der, certificate) = found
+            .iter()
+            .filter_map(|der| {
+                parse_x509_certificate(der).ok().map(|(rest, one)| (&der[..der.len() - rest.len()], one))
+            })
+            .filter(|(_, one)| one.public_key().raw == info)
+            .max_by_key(|(der, _)| preference(der, now))
+            .ok_or_else(|| self.no_certificate())?;
+        calls::add_certificate(der, (PROVIDER, &id), self.machine)
+            .map_err(refused("store the certificate"))?;
+        if self.machine {
+            warn_unless_machine_is_enrolled(context)?;
+        }
+        let store = if self.machine { r"LocalMachine\My" } else { r"CurrentUser\My" };
+        let (subject, end) = (rfc4514(certificate.subject().as_raw()), last_day(&certificate));
+        let thumbprint = hex(&Hash::Sha1.digest(der)).to_uppercase();
+        let sentence = format!(
+            "The certificate of {} (until {end}) is in {store}, linked to the key {}.\nIts thumbprint is {thumbprint}.",
+            printable(&subject),
+            printable(if label.is_empty() { &id } else { &label })
+        );
+        let told = json!({
+            "key": label, "subject": subject, "not_after": end, "store": store, "thumbprint": thumbprint, "unique_id": id,
+        });
+        Ok(Answer::done(sentence, told))
+    }
+}
+
+/// Services, and TLS in any program, use keys outside of this account, so its own enrolment is of no use to them.
+fn warn_unless_machine_is_enrolled(context: &mut Context) -> Result<(), Failure> {
+    let used = context.remote_slot()?;
+    let shares_a_host = |slot: &RemoteSlot| {
+        used.as_ref().is_some_and(|used| {
+            used.theirs == slot.theirs && used.service.iter().any(|host| slot.service.contains(host))
+        })
+    };
+    let file = machine::configuration()?;
+    let config = file.is_file().then(|| Config::read(&file).ok()).flatten();
+    if !config.as_ref().and_then(machine::provider_slot).is_some_and(shares_a_host) {
+        notice(format!(
+            "Services and TLS read {}, which does not name these hosts. They need `strongroom enroll --machine LINE`.",
+            file.display()
+        ));
+    }
+    Ok(())
+}
+
+impl Link {
+    fn no_certificate(&self) -> Failure {
+        let key = &self.key;
+        match &self.certificate {
+            Some(file) => Failure::new(format!(
+                "{} does not begin with a certificate of the key {key}.",
+                file.display()
+            ))
+            .next("name the one that belongs to it, or the key's version: `strongroom key versions` lists them."),
+            None => Failure::new(format!("The token has no certificate of the key {key}."))
+                .next("name its file, or bring it with `strongroom certificate import FILE`."),
+        }
+    }
+}

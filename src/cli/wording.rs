@@ -1,0 +1,49 @@
+//! What several commands say in the same words.
+
+use crate::context::Context;
+use crate::output::Failure;
+use strongroom_base::error::Error;
+use strongroom_model::config::{ResetPolicy, SealConfig};
+
+/// A reset policy in a word or two.
+pub fn reset_policy(policy: ResetPolicy) -> String {
+    match policy {
+        ResetPolicy::Keeps => "keeps".into(),
+        ResetPolicy::Quorum { threshold } => format!("quorum of {threshold}"),
+        ResetPolicy::Destroys => "destroys".into(),
+    }
+}
+
+/// What opens a token.
+pub fn seal(config: &SealConfig) -> String {
+    match config {
+        SealConfig::KeyFile(path) => format!("key file {}", path.display()),
+        SealConfig::Credential { name, .. } => format!("credential {name}"),
+        SealConfig::Passphrase(_) => "passphrase".into(),
+    }
+}
+
+/// Says what to keep besides the token's file.
+pub fn seal_advice(config: &SealConfig) -> String {
+    format!("Keep a copy of its seal {} in a safe place: the token does not open without it.", seal(config))
+}
+
+/// Explains the token's errors about a change of a user. `unchanged` says what stayed as it was.
+pub fn user_unchanged(context: &mut Context, error: Error, unchanged: &str) -> Failure {
+    match error {
+        Error::PinLenRange => bad_length(context.slot().map_or(4, |slot| slot.min_pin_length)),
+        Error::ArgumentsBad | Error::ActionProhibited => {
+            Failure::new(format!("{unchanged}; nothing was changed."))
+        }
+        other => other.into(),
+    }
+}
+
+/// The failure for a password that is too short or too long.
+pub fn bad_length(least: usize) -> Failure {
+    Failure::new(format!(
+        "A password has {least} to {} bytes; nothing was changed.",
+        strongroom_token::MAX_PIN_LENGTH
+    ))
+    .next("choose another one.")
+}

@@ -1,0 +1,20 @@
+//! The administration protocol: the typed calls of the `strongroom` command and the Windows provider.
+//!
+//! Callers use a [`Session`], and need not know whether its token is in this process or at a service. A service runs each request
+//! with the rights of the client's own application. No request names a file of the service's host.
+//!
+//! A connection begins with the byte [`FIRST`] from each side. Requests and responses follow, each prefixed by its length. They
+//! are CBOR (RFC 8949) with named fields, so client and service may have different versions: an unknown name is reported.
+
+mod calls;
+mod connection;
+pub mod frame;
+mod session;
+
+pub use calls::{Calls, dispatch};
+pub use connection::{Connection, Unreached};
+pub use session::{Backend, Session};
+
+/// The first byte of a connection of the command. Clients of p11-kit send a small one, and the library sends
+/// `protocol::VERSION`.
+pub const FIRST: u8 = 0x82;

@@ -1,0 +1,90 @@
+//! A session for typed calls, whether the token is in this process or at a service.
+
+use super::{Calls, Connection, Unreached};
+use strongroom_base::error::{Error, Result};
+use strongroom_crypto::guarded::heap;
+use strongroom_model::Id;
+use strongroom_model::config::RemoteSlot;
+use strongroom_model::object::{AttributeType, Template};
+use strongroom_model::token::Answers;
+
+/// What carries out the calls of a [`Session`].
+pub trait Backend: Calls + Send {
+    /// The PKCS#11 session handle, if the token is in this process.
+    fn handle(&self) -> Result<u64> {
+        Err(Error::FunctionNotSupported)
+    }
+
+    /// The most bytes of data that one call can take.
+    fn max_data_length(&self) -> usize {
+        usize::MAX
+    }
+
+    /// Whether the connection was lost, and the session with it.
+    fn is_over(&self) -> bool {
+        false
+    }
+}
+
+impl Backend for Connection {
+    fn max_data_length(&self) -> usize {
+        // The output may be longer than the input, and has to fit into a response.
+        self.most() / 2
+    }
+
+    fn is_over(&self) -> bool {
+        Connection::is_over(self)
+    }
+}
+
+/// A read-write session on a slot.
+pub struct Session {
+    pub(super) backend: Box<dyn Backend>,
+}
+
+impl Session {
+    pub fn new(backend: impl Backend + 'static) -> Session {
+        Session { backend: Box::new(backend) }
+    }
+
+    /// Opens a session on a slot at a service.
+    pub fn connect(slot: &RemoteSlot) -> std::result::Result<Session, Unreached> {
+        Connection::open(slot, heap::room_for).map(Session::new)
+    }
+
+    /// The PKCS#11 session handle, for what only a token in this process can do.
+    pub fn handle(&self) -> Result<u64> {
+        self.backend.handle()
+    }
+
+    /// The maximum length in bytes of one part of an operation's data.
+    pub fn part(&self) -> usize {
+        /// Keeps a command's memory small for long files.
+        const MAX_PART_LENGTH: usize = 4 << 20;
+        MAX_PART_LENGTH.min(self.backend.max_data_length())
+    }
+
+    /// Whether the connection was lost, and the session with it.
+    pub fn is_over(&self) -> bool {
+        self.backend.is_over()
+    }
+
+    /// Attributes of at most `most` matching objects of the token, in no order; and how many more there may be.
+    pub fn list(
+        &self,
+        template: impl Into<Template>,
+        kinds: impl Into<Vec<AttributeType>>,
+        most: usize,
+    ) -> Result<(Vec<Answers>, usize)> {
+        let (template, kinds) = (template.into(), kinds.into());
+        let (mut rows, mut left, mut after) = (Vec::new(), most, Id::NONE);
+        loop {
+            let page = self.page(&*template, &*kinds, after, left)?;
+            rows.extend(page.rows);
+            (left, after) = (left - page.looked.min(left), page.last);
+            if page.more == 0 || left == 0 || page.looked == 0 {
+                return Ok((rows, page.more));
+            }
+        }
+    }
+}

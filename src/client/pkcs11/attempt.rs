@@ -1,0 +1,240 @@
+//! One attempt of a call at one host: a single round trip, and what its responses mean for the client's state.
+//!
+//! The round trip has, in this order: cancellations of stale operations, the replay of the call's operation, the call itself,
+//! and its follow-up request.
+
+use crate::pkcs11::connection::{Manner, Missed};
+use crate::pkcs11::function::{Class, Function, Retry};
+use crate::pkcs11::hosts::To;
+use crate::pkcs11::objects::Reported;
+use crate::pkcs11::operations::Outcome;
+use crate::pkcs11::recovery::Attempt;
+use crate::pkcs11::replay::{Replay, cancellations};
+use crate::pkcs11::response::{OperationStatus, Response};
+use crate::pkcs11::routing::Route;
+use crate::pkcs11::slot::{Call, Deliver, Slot};
+use crate::protocol::Writer;
+use cryptoki_sys::*;
+use std::cmp::Ordering;
+use strongroom_base::RoomFor;
+use strongroom_base::error::{Error, Result};
+use strongroom_base::lock::locked;
+
+/// What precedes the call in its round trip, and what has come back so far.
+struct Exchange {
+    room_for: RoomFor,
+    cancellations: usize,
+    replay: Replay,
+    /// The slot's generation before anything was sent.
+    generation: u64,
+    received: usize,
+    code: CK_RV,
+    has_trailer: bool,
+    status: Option<OperationStatus>,
+    /// The call's response without its trailer, if the journal may need it.
+    body: Vec<u8>,
+    objects: Vec<Reported>,
+}
+
+impl Exchange {
+    fn new(room_for: RoomFor) -> Exchange {
+        Exchange {
+            room_for,
+            cancellations: 0,
+            replay: Replay::default(),
+            generation: 0,
+            received: 0,
+            code: CKR_OK,
+            has_trailer: false,
+            status: None,
+            body: Vec::new(),
+            objects: Vec::new(),
+        }
+    }
+
+    /// Takes the next response, or the error of one that this process has no memory for.
+    fn receive(
+        &mut self,
+        message: Result<&[u8]>,
+        (call, request): (&mut Call<'_>, &[u8]),
+        deliver: Deliver<'_>,
+    ) -> Result<()> {
+        self.received += 1;
+        let Some(index) = self.received.checked_sub(self.cancellations + 1) else { return Ok(()) };
+        match (index.cmp(&self.replay.expected.len()), message) {
+            (Ordering::Less, Ok(message)) => self.replay.check(index, &Response::parse(message)?)?,
+            (Ordering::Less, Err(error)) => self.replay.fail(self.replay.expected[index].0, error.code()),
+            (Ordering::Equal, Ok(message)) => {
+                self.receive_own(&Response::parse(message)?, (call, request), deliver)?
+            }
+            (Ordering::Equal, Err(error)) => self.code = error.code(),
+            (Ordering::Greater, message) => call.follow_up_response = message?.to_vec(),
+        }
+        Ok(())
+    }
+
+    fn receive_own(
+        &mut self,
+        response: &Response<'_>,
+        (call, request): (&Call<'_>, &[u8]),
+        deliver: Deliver<'_>,
+    ) -> Result<()> {
+        /// A request with a longer response is too long for the journal itself.
+        const MAX_JOURNALED_RESPONSE: usize = 128 << 10;
+        if self.replay.error.is_some() {
+            return Ok(());
+        }
+        deliver(response)?;
+        response.log_reasons();
+        (self.code, self.has_trailer) = (response.code, response.trailer.is_some());
+        self.status = response.trailer.as_ref().and_then(|trailer| trailer.status);
+        let stays_active = self.status.is_none_or(|status| status.active != 0);
+        if call.affects_operations && stays_active && response.body.len() <= MAX_JOURNALED_RESPONSE {
+            self.body = response.body.to_vec();
+        }
+        if response.code == CKR_OK && matches!(call.function.class(), Class::Create | Class::Change) {
+            self.objects = Reported::all(call, request, response, self.room_for);
+        }
+        Ok(())
+    }
+}
+
+impl Slot {
+    /// Makes a call once.
+    pub(crate) fn attempt(&self, call: &mut Call<'_>, route: Route, deliver: Deliver<'_>) -> Attempt<CK_RV> {
+        let _busy = self.hosts.busy(route.host);
+        let mut exchange = Exchange::new(self.room_for);
+        let mut messages = Writer::default();
+        messages.reserve(call.request.content(), self.room_for)?;
+        let (to, first_argument) = match call.session {
+            Some(number) => self.prepare_session(call, (number, route), &mut exchange, &mut messages)?,
+            None => (To::Host(route.host), self.config.theirs),
+        };
+        let machine = self.hosts.machine(route.host);
+        call.request.was_sent_elsewhere = call.interrupted.iter().any(|other| *other != machine);
+        let start = messages.written().len();
+        call.request.write(&mut messages);
+        let own = start..messages.written().len();
+        call.follow_up.iter().for_each(|request| request.write(&mut messages));
+        messages.address(first_argument);
+        let count = exchange.cancellations + exchange.replay.expected.len() + 1 + call.follow_up.iter().len();
+        let manner = Manner {
+            // Nothing is in doubt about a request that was never sent, so look first whether the connection is still open.
+            once: match call.retry() {
+                Retry::Always => false,
+                Retry::WithSameKey => self.config.is_at_hosts(),
+                Retry::UnlessGone | Retry::OnceElsewhere | Retry::Never => true,
+            },
+            keeps_login: call.follow_up.as_ref().is_some_and(|next| next.name == Function::KeepLogin.name()),
+            ..Manner::default()
+        };
+        let own = &messages.written()[own];
+        let answered = self.hosts.call(to, manner, (messages.written(), count), |message| {
+            exchange.receive(message, (call, own), deliver)
+        });
+        if let Err(Missed::Cut(_)) = answered {
+            call.interrupted.push(machine);
+        }
+        let answered = answered?;
+        call.application = answered.application;
+        let code = exchange.replay.error_for(call).unwrap_or(exchange.code);
+        self.apply(call, route.host, (exchange, own), answered.changed);
+        if call.function == Function::C_DestroyObject && code == CKR_OK && call.names_session_object {
+            self.forget_object(call.request.words[1], call.application);
+        }
+        if matches!(code, CKR_OBJECT_HANDLE_INVALID | CKR_KEY_HANDLE_INVALID) && route.needs_objects {
+            locked(&self.state).objects.retry_refused(call.application);
+        }
+        // That check is itself a call.
+        if code == CKR_USER_NOT_LOGGED_IN && call.function != Function::C_GetSessionInfo {
+            let _ = self.verify_login(call.session, Some(route.host));
+        }
+        Ok(code)
+    }
+
+    /// Brings the host up to date, and writes what precedes the call. Returns the application and the remote session.
+    fn prepare_session(
+        &self,
+        call: &Call<'_>,
+        (number, route): (u64, Route),
+        exchange: &mut Exchange,
+        messages: &mut Writer,
+    ) -> Attempt<(To, u64)> {
+        let remote =
+            self.prepare(number, route.host, route.needs_objects).map_err(|missed| match missed {
+                // What was interrupted is not the call itself.
+                Missed::Cut(error) => Missed::Absent(error),
+                missed => missed,
+            })?;
+        let mut state = locked(&self.state);
+        exchange.generation = state.generation;
+        let has_lost_login = state.has_lost_login;
+        let session = state.session(number)?;
+        let is_private = |kinds| kinds & session.operations.private() != 0;
+        if has_lost_login
+            && (call.function.needs_login()
+                || matches!(call.function.class(), Class::Operation(kinds, _) if is_private(kinds)))
+        {
+            return Err(Error::UserNotLoggedIn.into());
+        }
+        // C_SetOperationState goes to the host that saved the state, and moves the session only if it succeeds.
+        if call.affects_operations && call.function != Function::C_SetOperationState {
+            session.move_to(route.host);
+        }
+        if call.is_exclusive() {
+            let present =
+                session.remote(route.host).filter(|present| present.application == remote.application);
+            for request in cancellations(std::mem::take(&mut present.ok_or(Missed::Ended)?.stale)) {
+                request.write(messages);
+                exchange.cancellations += 1;
+            }
+        }
+        if call.affects_operations {
+            exchange.replay = session.operations.replay_for(call, messages);
+        }
+        Ok((To::Application(remote.application), remote.handle))
+    }
+
+    /// Updates the client's state after a round trip. `changed`: the marks of what the call changed in the token.
+    fn apply(
+        &self,
+        call: &mut Call<'_>,
+        host: usize,
+        (exchange, message): (Exchange, &[u8]),
+        changed: Vec<u8>,
+    ) {
+        let Exchange { replay, generation, code, has_trailer, status, body, objects, .. } = exchange;
+        let mut state = locked(&self.state);
+        state.postpone_login_check();
+        if !changed.is_empty() {
+            state.changes.add(call.application, changed);
+        }
+        if code == CKR_OK && matches!(call.function.class(), Class::Create | Class::Change) {
+            state.store_objects(call, objects, has_trailer);
+        }
+        let Some(session) = call.session.and_then(|number| state.sessions.get_mut(&number)) else { return };
+        session.last_host = host;
+        if !call.affects_operations || call.function == Function::C_SetOperationState && code != CKR_OK {
+            return;
+        }
+        if call.function == Function::C_SessionCancel
+            && code == CKR_OK
+            && call.request.words[1] & CKF_FIND_OBJECTS != 0
+        {
+            session.found = None;
+        }
+        session.move_to(host);
+        let stale = session.operations.update(
+            call,
+            &replay,
+            &Outcome { code, message, body: &body, status, generation },
+        );
+        session.cancel_at_host(stale);
+        // Another thread may have found meanwhile that the application has ended.
+        if session.operations.at_host() != 0
+            && session.remote(host).is_none_or(|now| now.application != call.application)
+        {
+            session.operations.make_pending(!0);
+        }
+    }
+}

@@ -1,0 +1,16 @@
+//! Locks the client's process-wide state during a fork, so that the child finds it complete and unlocked.
+
+use crate::pkcs11::outage;
+use crate::transport::resolver;
+use std::sync::MutexGuard;
+use strongroom_base::descriptors;
+
+pub struct ForkGuard {
+    _descriptors: MutexGuard<'static, Vec<descriptors::Descriptor>>,
+    _names: MutexGuard<'static, Vec<resolver::Name>>,
+    _outages: MutexGuard<'static, Vec<outage::Record>>,
+}
+
+pub fn guard() -> ForkGuard {
+    ForkGuard { _descriptors: descriptors::lock(), _names: resolver::lock(), _outages: outage::lock() }
+}

@@ -1,0 +1,240 @@
+//! Every request of the protocol, and the one table that says how the client routes and retries it (docs/protocol.md).
+
+use cryptoki_sys::*;
+
+/// A set of a session's operations: the flags of C_SessionCancel, and [`VERIFY_SIGNATURE`].
+pub type OperationSet = CK_FLAGS;
+
+/// The operation of C_VerifySignatureInit. It can run beside one of C_VerifyInit, and CKF_VERIFY cancels both.
+pub const VERIFY_SIGNATURE: OperationSet = 1 << 31;
+
+/// The operations that process many messages. An error ends only the current message.
+pub const MESSAGE_OPERATIONS: OperationSet =
+    CKF_MESSAGE_ENCRYPT | CKF_MESSAGE_DECRYPT | CKF_MESSAGE_SIGN | CKF_MESSAGE_VERIFY;
+
+/// What a function does to an operation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Step {
+    Init,
+    /// Adds data and has no output, so it can be deferred.
+    Absorb,
+    /// Any other call that later calls depend on.
+    Update,
+    /// Processes a whole message, and leaves the operation as it was.
+    Message,
+    /// Ends the operation, unless it only asks for the length of its output.
+    Output,
+    /// Ends the operation, and has no output.
+    Final,
+}
+
+/// What a function does, as far as routing and recovery depend on it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Class {
+    /// Concerns the calling process. No service executes it.
+    Process,
+    /// Changes no object, and needs no login.
+    Public,
+    /// Reads or uses objects, and changes none.
+    Read,
+    /// Creates objects. The request carries an idempotency key.
+    Create,
+    /// Changes or destroys an object, or changes a PIN.
+    Change,
+    /// Logs in or out.
+    Login,
+    /// Saves, restores or cancels all operations of the session.
+    OperationState,
+    Operation(OperationSet, Step),
+}
+
+/// What the client does if a service may have executed a request, and the response was lost.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Retry {
+    /// Sends it again. Operations are first replayed in a new session, so nothing is applied twice.
+    Always,
+    /// Sends it again with the same idempotency key.
+    WithSameKey,
+    /// Sends it again, and takes CKR_OBJECT_HANDLE_INVALID for success.
+    UnlessGone,
+    /// Sends it once more if there is another host. A wrong PIN may then count twice.
+    OnceElsewhere,
+    /// Returns CKR_DEVICE_ERROR.
+    Never,
+}
+
+macro_rules! wire_name {
+    ($function:ident) => {
+        stringify!($function)
+    };
+    ($function:ident $name:literal) => {
+        $name
+    };
+}
+
+macro_rules! functions {
+    ($($class:expr, $retry:ident: $($function:ident $(= $name:literal)?)*;)*) => {
+        /// A function of PKCS#11 3.2 under its C name, or one of the protocol's own requests.
+        #[allow(non_camel_case_types)]
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum Function { $($($function,)*)* }
+
+        impl Function {
+            #[cfg(test)]
+            const ALL: &[Function] = &[$($(Function::$function,)*)*];
+
+            /// The name on the wire.
+            pub const fn name(self) -> &'static str {
+                match self { $($(Function::$function => wire_name!($function $($name)?),)*)* }
+            }
+
+            /// The function with this name on the wire.
+            pub fn named(name: &str) -> Option<Function> {
+                match name {
+                    $($(wire_name!($function $($name)?) => Some(Function::$function),)*)*
+                    _ => None,
+                }
+            }
+
+            pub const fn class(self) -> Class {
+                use {Class::*, Step::*};
+                match self { $($(Function::$function)|* => $class,)* }
+            }
+
+            pub const fn retry(self) -> Retry {
+                match self { $($(Function::$function)|* => Retry::$retry,)* }
+            }
+        }
+    };
+}
+
+functions! {
+    Process, Always: C_Initialize C_Finalize C_GetFunctionList C_GetInterfaceList C_GetInterface;
+    Public, Always: C_GetInfo C_GetSlotList C_GetSlotInfo C_WaitForSlotEvent C_GetTokenInfo C_GetMechanismList
+        C_GetMechanismInfo C_OpenSession C_CloseSession C_CloseAllSessions C_GetSessionInfo C_FindObjectsInit
+        C_FindObjects C_FindObjectsFinal C_SeedRandom C_GenerateRandom C_GetFunctionStatus C_CancelFunction
+        C_GetSessionValidationFlags C_AsyncComplete C_AsyncGetID C_AsyncJoin CatchUp = "catch up";
+    Read, Always: C_GetObjectSize C_GetAttributeValue C_WrapKey C_WrapKeyAuthenticated;
+    Create, WithSameKey: C_CreateObject C_CopyObject C_GenerateKey C_GenerateKeyPair C_UnwrapKey
+        C_UnwrapKeyAuthenticated C_DeriveKey C_DecapsulateKey;
+    // A second ciphertext would not belong to the key that the first request created.
+    Create, Never: C_EncapsulateKey;
+    Change, Always: C_SetAttributeValue RestoreObject = "restore object";
+    Change, UnlessGone: C_DestroyObject;
+    // A wrong PIN would count twice, or the old PIN is wrong by now.
+    Change, Never: C_InitToken C_InitPIN C_SetPIN;
+    Login, OnceElsewhere: C_Login C_LoginUser;
+    Login, Always: C_Logout KeepLogin = "keep login" RestoreLogin = "log in again";
+    OperationState, Always: C_GetOperationState C_SetOperationState C_SessionCancel;
+
+    Operation(CKF_ENCRYPT, Init), Always: C_EncryptInit;
+    Operation(CKF_ENCRYPT, Update), Always: C_EncryptUpdate;
+    Operation(CKF_ENCRYPT, Output), Always: C_Encrypt C_EncryptFinal;
+    Operation(CKF_DECRYPT, Init), Always: C_DecryptInit;
+    Operation(CKF_DECRYPT, Update), Always: C_DecryptUpdate;
+    Operation(CKF_DECRYPT, Output), Always: C_Decrypt C_DecryptFinal;
+    Operation(CKF_DIGEST, Init), Always: C_DigestInit;
+    Operation(CKF_DIGEST, Absorb), Always: C_DigestUpdate;
+    Operation(CKF_DIGEST, Update), Always: C_DigestKey;
+    Operation(CKF_DIGEST, Output), Always: C_Digest C_DigestFinal;
+    Operation(CKF_SIGN, Init), Always: C_SignInit;
+    Operation(CKF_SIGN, Absorb), Always: C_SignUpdate;
+    Operation(CKF_SIGN, Output), Always: C_Sign C_SignFinal;
+    Operation(CKF_SIGN_RECOVER, Init), Always: C_SignRecoverInit;
+    Operation(CKF_SIGN_RECOVER, Output), Always: C_SignRecover;
+    Operation(CKF_VERIFY, Init), Always: C_VerifyInit;
+    Operation(CKF_VERIFY, Absorb), Always: C_VerifyUpdate;
+    Operation(CKF_VERIFY, Final), Always: C_Verify C_VerifyFinal;
+    Operation(CKF_VERIFY_RECOVER, Init), Always: C_VerifyRecoverInit;
+    Operation(CKF_VERIFY_RECOVER, Output), Always: C_VerifyRecover;
+    Operation(VERIFY_SIGNATURE, Init), Always: C_VerifySignatureInit;
+    Operation(VERIFY_SIGNATURE, Update), Always: C_VerifySignatureUpdate;
+    Operation(VERIFY_SIGNATURE, Final), Always: C_VerifySignature C_VerifySignatureFinal;
+
+    Operation(CKF_DIGEST | CKF_ENCRYPT, Update), Always: C_DigestEncryptUpdate;
+    Operation(CKF_DECRYPT | CKF_DIGEST, Update), Always: C_DecryptDigestUpdate;
+    Operation(CKF_SIGN | CKF_ENCRYPT, Update), Always: C_SignEncryptUpdate;
+    Operation(CKF_DECRYPT | CKF_VERIFY, Update), Always: C_DecryptVerifyUpdate;
+
+    Operation(CKF_MESSAGE_ENCRYPT, Init), Always: C_MessageEncryptInit;
+    Operation(CKF_MESSAGE_ENCRYPT, Message), Always: C_EncryptMessage;
+    Operation(CKF_MESSAGE_ENCRYPT, Update), Always: C_EncryptMessageBegin C_EncryptMessageNext;
+    Operation(CKF_MESSAGE_ENCRYPT, Final), Always: C_MessageEncryptFinal;
+    Operation(CKF_MESSAGE_DECRYPT, Init), Always: C_MessageDecryptInit;
+    Operation(CKF_MESSAGE_DECRYPT, Message), Always: C_DecryptMessage;
+    Operation(CKF_MESSAGE_DECRYPT, Update), Always: C_DecryptMessageBegin C_DecryptMessageNext;
+    Operation(CKF_MESSAGE_DECRYPT, Final), Always: C_MessageDecryptFinal;
+    Operation(CKF_MESSAGE_SIGN, Init), Always: C_MessageSignInit;
+    Operation(CKF_MESSAGE_SIGN, Message), Always: C_SignMessage;
+    Operation(CKF_MESSAGE_SIGN, Update), Always: C_SignMessageBegin C_SignMessageNext;
+    Operation(CKF_MESSAGE_SIGN, Final), Always: C_MessageSignFinal;
+    Operation(CKF_MESSAGE_VERIFY, Init), Always: C_MessageVerifyInit;
+    Operation(CKF_MESSAGE_VERIFY, Message), Always: C_VerifyMessage;
+    Operation(CKF_MESSAGE_VERIFY, Update), Always: C_VerifyMessageBegin C_VerifyMessageNext;
+    Operation(CKF_MESSAGE_VERIFY, Final), Always: C_MessageVerifyFinal;
+}
+
+impl Function {
+    /// For a dual-function call: the update of its cipher, and that of the operation which gets the plaintext.
+    pub const fn halves(self) -> Option<[Function; 2]> {
+        use Function::*;
+        match self {
+            C_DigestEncryptUpdate => Some([C_EncryptUpdate, C_DigestUpdate]),
+            C_DecryptDigestUpdate => Some([C_DecryptUpdate, C_DigestUpdate]),
+            C_SignEncryptUpdate => Some([C_EncryptUpdate, C_SignUpdate]),
+            C_DecryptVerifyUpdate => Some([C_DecryptUpdate, C_VerifyUpdate]),
+            _ => None,
+        }
+    }
+
+    /// Whether a call may change what a key is allowed to do. A new certificate may complete a key rotation.
+    pub const fn may_invalidate_keys(self) -> bool {
+        matches!(self.class(), Class::Create | Class::Change | Class::Login)
+    }
+
+    /// Whether a program that has lost its login would get a misleading result, such as that its key does not exist.
+    pub const fn needs_login(self) -> bool {
+        match self.class() {
+            Class::Read | Class::Create | Class::Change => true,
+            Class::Operation(operations, Step::Init) => operations != CKF_DIGEST,
+            _ => matches!(self, Function::C_SetOperationState),
+        }
+    }
+
+    /// Whether a call with these arguments may start, change or end an operation of its session.
+    pub fn affects_operations(self, words: &[u64]) -> bool {
+        matches!(self.class(), Class::Operation(..) | Class::OperationState) || self.is_context_login(words)
+    }
+
+    /// Whether a call with these arguments gives the PIN for a key with CKA_ALWAYS_AUTHENTICATE.
+    pub fn is_context_login(self, words: &[u64]) -> bool {
+        matches!(self, Function::C_Login | Function::C_LoginUser)
+            && words.get(1) == Some(&CKU_CONTEXT_SPECIFIC)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_104_functions_and_the_own_requests_are_found_by_name() {
+        assert_eq!(Function::ALL.iter().filter(|function| function.name().starts_with("C_")).count(), 104);
+        assert!(Function::ALL.iter().all(|function| Function::named(function.name()) == Some(*function)));
+        assert_eq!(Function::named("log in again"), Some(Function::RestoreLogin));
+        assert_eq!(Function::named("RestoreLogin"), None);
+    }
+
+    #[test]
+    fn the_manual_has_the_same_retry_table() {
+        let page = include_str!("../../../docs/protocol.md");
+        for retry in [Retry::WithSameKey, Retry::UnlessGone, Retry::OnceElsewhere, Retry::Never] {
+            let start = format!("| `{retry:?}` |");
+            let row = page.lines().find_map(|line| line.strip_prefix(&start)).expect("a row");
+            let cell = row.split('|').next().expect("a cell");
+            let documented: Vec<_> = cell.split(',').map(str::trim).collect();
+            let functions = Function::ALL.iter().filter(|function| function.retry() == retry);
+            assert_eq!(documented, functions.map(|function| function.name()).collect::<Vec<_>>());
+        }
+    }
+}

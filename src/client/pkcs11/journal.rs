@@ -1,0 +1,127 @@
+//! The requests that built a session's active operations. Replaying them in a new session at any host rebuilds those
+//! operations after a restart, a failover or a fork. Deferred requests wait here until their operation's next call.
+//!
+//! Each entry belongs to one operation, and each operation is replayed on its own, when the program next uses it.
+
+use crate::pkcs11::function::OperationSet;
+
+/// How many bytes of requests are kept for one operation. A longer one cannot be replayed.
+const MAX_BYTES: usize = 64 << 10;
+
+#[derive(Clone, Default)]
+pub struct Journal {
+    entries: Vec<Entry>,
+    /// The operations whose requests are no longer all here.
+    truncated: OperationSet,
+}
+
+#[derive(Clone)]
+pub struct Entry {
+    pub operation: OperationSet,
+    pub message: Vec<u8>,
+    /// The [`fingerprint`] of the response that the program got. `None`: it got CKR_OK, and no output.
+    pub response: Option<u64>,
+    /// The session's present host has executed it.
+    pub is_sent: bool,
+    /// The bytes of this entry and of the earlier ones of its operation.
+    total: usize,
+}
+
+/// A checksum of a response, to compare it with the response to a replayed request. With another initialisation vector, for
+/// example, the replayed operation would be a different one.
+pub fn fingerprint(body: &[u8]) -> u64 {
+    let (words, rest) = body.as_chunks::<8>();
+    let words = words.iter().map(|word| u64::from_le_bytes(*word));
+    let all = words.chain(rest.iter().map(|byte| u64::from(*byte)));
+    all.fold(body.len() as u64, |sum, word| (sum ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(31))
+}
+
+impl Journal {
+    pub fn truncated(&self) -> OperationSet {
+        self.truncated
+    }
+
+    pub fn has_deferred(&self) -> bool {
+        self.entries.iter().any(|entry| !entry.is_sent && entry.response.is_none())
+    }
+
+    /// Whether a further request of this length can be kept.
+    pub fn has_room(&self, operation: OperationSet, length: usize) -> bool {
+        operation & self.truncated == 0 && self.bytes(operation) + length <= MAX_BYTES
+    }
+
+    fn bytes(&self, operation: OperationSet) -> usize {
+        self.entries.iter().rfind(|entry| entry.operation == operation).map_or(0, |entry| entry.total)
+    }
+
+    /// Adds a request that the host has executed. `response`: its body, unless that was CKR_OK without output.
+    pub fn record(&mut self, operation: OperationSet, message: &[u8], response: Option<&[u8]>) {
+        if self.has_room(operation, message.len()) {
+            self.push(operation, message, response.map(fingerprint), true);
+        } else {
+            self.truncate(operation);
+        }
+    }
+
+    /// Adds a request that the host has yet to get. The caller has checked [`Journal::has_room`].
+    pub fn defer(&mut self, operation: OperationSet, message: &[u8]) {
+        self.push(operation, message, None, false);
+    }
+
+    fn push(&mut self, operation: OperationSet, message: &[u8], response: Option<u64>, is_sent: bool) {
+        let total = self.bytes(operation) + message.len();
+        self.entries.push(Entry { operation, message: message.to_vec(), response, is_sent, total });
+    }
+
+    /// From now on, these operations cannot be replayed. Their Init stays for [`Journal::rewind`].
+    pub fn truncate(&mut self, operations: OperationSet) {
+        self.keep_init(operations);
+        self.truncated |= operations;
+    }
+
+    /// Between two messages, their operation needs only its Init.
+    pub fn rewind(&mut self, operation: OperationSet) {
+        self.truncated &= !self.keep_init(operation);
+    }
+
+    /// Returns the operations that have an Init.
+    fn keep_init(&mut self, operations: OperationSet) -> OperationSet {
+        let mut found = 0;
+        self.entries.retain(|entry| {
+            let is_later = entry.operation & found != 0;
+            found |= entry.operation & operations;
+            !is_later
+        });
+        found
+    }
+
+    /// Forgets operations that have ended.
+    pub fn remove(&mut self, operations: OperationSet) {
+        self.entries.retain(|entry| entry.operation & operations == 0);
+        self.truncated &= !operations;
+    }
+
+    /// The entries of these operations, oldest first.
+    pub fn entries(&mut self, operations: OperationSet) -> impl Iterator<Item = &mut Entry> {
+        self.entries.iter_mut().filter(move |entry| entry.operation & operations != 0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use cryptoki_sys::{CKF_MESSAGE_SIGN, CKF_SIGN};
+
+    #[test]
+    fn a_long_message_affects_neither_other_operations_nor_later_messages() {
+        let mut journal = Journal::default();
+        journal.record(CKF_SIGN, b"init", None);
+        journal.record(CKF_MESSAGE_SIGN, b"init", None);
+        journal.record(CKF_MESSAGE_SIGN, b"begin", None);
+        journal.record(CKF_MESSAGE_SIGN, &[0; MAX_BYTES], None);
+        assert_eq!(journal.truncated(), CKF_MESSAGE_SIGN);
+        assert!(journal.has_room(CKF_SIGN, MAX_BYTES - 4) && !journal.has_room(CKF_SIGN, MAX_BYTES - 3));
+        journal.rewind(CKF_MESSAGE_SIGN);
+        assert_eq!((journal.truncated(), journal.entries(CKF_MESSAGE_SIGN).count()), (0, 1));
+    }
+}

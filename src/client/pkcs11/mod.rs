@@ -1,0 +1,38 @@
+//! Remote PKCS#11 sessions. The client owns the session state, and recreates it at a host after a restart, a failover or a fork.
+//! Start with [`slot`].
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `response`, `function` | responses, and the table of each function's retry rule |
+//! | `connection`, `hosts`, `outage` | the connections to one host and to all hosts of a slot, and the circuit breaker |
+//! | `slot`, `attempt`, `tries`, `numbers` | the calls of one slot: retries, one round trip, backoff, idempotency keys |
+//! | `routing`, `changes` | which host gets a call, and which writes it must have seen first |
+//! | `sessions`, `login`, `objects`, `operations`, `journal`, `saved`, `search` | the state that the client owns |
+//! | `recovery`, `replay` | rebuild that state at a host |
+//! | `fork` | the process-wide locks that a fork holds |
+
+mod attempt;
+mod changes;
+mod connection;
+pub mod fork;
+pub mod function;
+mod hosts;
+mod journal;
+mod login;
+mod numbers;
+mod objects;
+mod operations;
+pub(crate) mod outage;
+mod recovery;
+mod replay;
+pub mod response;
+mod routing;
+mod saved;
+mod search;
+mod sessions;
+pub mod slot;
+mod tries;
+
+pub use login::IDLE_CHECK_INTERVAL;
+pub use objects::is_session_object;
+pub use operations::InitArguments;

@@ -1,0 +1,297 @@
+//! The program's session objects. A service has them only in memory, so it gives the client a sealed copy of each. The client
+//! cannot read that copy, and hands it to whichever host needs the object: after a restart, a failover or a fork.
+
+use crate::pkcs11::connection::{Manner, Missed, host_of};
+use crate::pkcs11::function::{Class, Function};
+use crate::pkcs11::hosts::To;
+use crate::pkcs11::recovery::{Attempt, request, request_with};
+use crate::pkcs11::response::{Response, SealedObject};
+use crate::pkcs11::slot::{Call, Slot, State};
+use crate::protocol::{Request, Writer};
+use cryptoki_sys::*;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use strongroom_base::RoomFor;
+use strongroom_base::error::Error;
+use strongroom_base::lock::locked;
+use strongroom_model::config::MOST_HOSTS;
+
+/// How many objects are restored in one round trip. Their responses must fit into the socket's buffer.
+const RESTORE_BATCH: usize = 256;
+
+/// With these, a host is short of something. The call that needs the objects fails, and the next one tries again.
+const TRANSIENT: [CK_RV; 5] =
+    [CKR_HOST_MEMORY, CKR_DEVICE_MEMORY, CKR_FUNCTION_FAILED, CKR_DEVICE_ERROR, CKR_DEVICE_REMOVED];
+
+/// Whether this is the handle of a session object. Handles of token objects have a bit of their own, and are the same at all
+/// hosts.
+pub fn is_session_object(handle: u64) -> bool {
+    const TOKEN_OBJECT: u64 = 1 << 62;
+    handle != CK_INVALID_HANDLE && handle & TOKEN_OBJECT == 0
+}
+
+#[derive(Clone, Default)]
+pub(crate) struct SessionObjects {
+    /// By handle, which is the order of creation.
+    all: BTreeMap<u64, SessionObject>,
+    /// The session and the handle of each.
+    by_session: BTreeSet<(u64, u64)>,
+    /// For each host: the application that needs no object restored.
+    complete: [Option<u64>; MOST_HOSTS],
+    /// Rises whenever an application may cease to be complete.
+    version: u64,
+    /// A host has refused to restore an object.
+    has_refused: bool,
+}
+
+#[derive(Clone)]
+struct SessionObject {
+    session: u64,
+    is_private: bool,
+    /// The request that restores it. `None` if there is none.
+    restore: Option<Arc<[u8]>>,
+    /// The applications that have it, each with whether it has the latest attributes.
+    replicas: Vec<(u64, bool)>,
+}
+
+/// An object that a call created or changed.
+pub(crate) struct Reported {
+    handle: u64,
+    is_private: bool,
+    restore: Option<Arc<[u8]>>,
+}
+
+impl Reported {
+    pub fn of(object: &SealedObject<'_>, room_for: RoomFor) -> Reported {
+        let mut message = Writer::default();
+        // The message is copied once more.
+        let can_restore =
+            !object.sealed.is_empty() && message.reserve(2 * object.sealed.len(), room_for).is_ok();
+        let restore = can_restore.then(|| {
+            let request = request_with(Function::RestoreObject, vec![0, object.handle], object.sealed);
+            Request { wants_trailer: true, ..request }.write(&mut message);
+            message.written().into()
+        });
+        Reported { handle: object.handle, is_private: object.is_private, restore }
+    }
+
+    /// The objects in a successful response to this request.
+    pub fn all(call: &Call<'_>, message: &[u8], response: &Response<'_>, room_for: RoomFor) -> Vec<Reported> {
+        if let Some(trailer) = &response.trailer {
+            return trailer.objects.iter().map(|object| Reported::of(object, room_for)).collect();
+        }
+        // An older service seals nothing. These two calls can be repeated, and their idempotency key gives the same handle.
+        let words = &call.request.words;
+        let (handle, restore) = match call.function {
+            Function::C_CreateObject | Function::C_CopyObject => {
+                (words.last().and_then(|address| response.word_at(*address)), Some(message.into()))
+            }
+            Function::C_SetAttributeValue => (words.get(1).copied(), None),
+            _ => (None, None),
+        };
+        let handle = handle.filter(|handle| is_session_object(*handle));
+        handle.map(|handle| Reported { handle, is_private: true, restore }).into_iter().collect()
+    }
+}
+
+impl SessionObject {
+    fn is_current_at(&self, application: u64) -> bool {
+        self.replicas.contains(&(application, true))
+    }
+
+    fn set_replica(&mut self, application: u64, is_current: bool) {
+        self.replicas.retain(|(other, _)| host_of(*other) != host_of(application));
+        self.replicas.push((application, is_current));
+    }
+}
+
+impl SessionObjects {
+    /// The same objects in a forked child, whose applications have none of them.
+    pub fn for_child(&self) -> SessionObjects {
+        let mut copy = SessionObjects { complete: Default::default(), ..self.clone() };
+        copy.all.values_mut().for_each(|object| object.replicas.clear());
+        copy
+    }
+
+    pub fn are_all_at(&self, application: u64) -> bool {
+        self.all.is_empty() || self.complete[host_of(application)] == Some(application)
+    }
+
+    /// Notes an object that this application has just created for this session, or changed.
+    fn store(&mut self, application: u64, session: Option<u64>, reported: Reported) {
+        let Reported { handle, is_private, restore } = reported;
+        let was_complete = self.are_all_at(application);
+        if let Some(session) = session {
+            self.remove(handle);
+            self.by_session.insert((session, handle));
+            self.all
+                .insert(handle, SessionObject { session, is_private, restore: None, replicas: Vec::new() });
+        }
+        let Some(object) = self.all.get_mut(&handle) else { return };
+        object.restore = restore;
+        object.replicas.iter_mut().for_each(|(_, is_current)| *is_current = false);
+        object.set_replica(application, true);
+        self.complete = Default::default();
+        self.complete[host_of(application)] = was_complete.then_some(application);
+        self.version += 1;
+    }
+
+    fn remove(&mut self, handle: u64) -> Option<SessionObject> {
+        let object = self.all.remove(&handle)?;
+        self.by_session.remove(&(object.session, handle));
+        Some(object)
+    }
+
+    pub fn has_of_session(&self, session: u64) -> bool {
+        self.by_session.range((session, 0)..=(session, u64::MAX)).next().is_some()
+    }
+
+    /// Returns whether the session had any.
+    pub fn remove_of_session(&mut self, session: u64) -> bool {
+        let removed = self.by_session.extract_if((session, 0)..=(session, u64::MAX), |_| true);
+        removed.filter_map(|(_, handle)| self.all.remove(&handle)).count() > 0
+    }
+
+    pub fn remove_private(&mut self) {
+        self.all.retain(|_, object| !object.is_private);
+        self.by_session.retain(|(_, handle)| self.all.contains_key(handle));
+    }
+
+    /// An application has another login, under which it may restore objects that it refused before. `has_dropped_private`:
+    /// an earlier login ended there.
+    pub fn login_changed_at(&mut self, application: u64, has_dropped_private: bool) {
+        for object in self.all.values_mut().filter(|object| has_dropped_private && object.is_private) {
+            object.replicas.retain(|(other, _)| *other != application);
+        }
+        self.complete[host_of(application)] = None;
+        self.version += 1;
+    }
+
+    /// A call could not find an object. If this application refused to restore it, the next call tries again: the original of a
+    /// copy may have been replicated by then.
+    pub fn retry_refused(&mut self, application: u64) {
+        if self.has_refused {
+            self.complete[host_of(application)] = None;
+        }
+    }
+
+    /// Notes that an application has restored an object by this request. Returns false if the object was destroyed meanwhile.
+    fn restored(&mut self, handle: u64, application: u64, message: &Arc<[u8]>) -> bool {
+        let Some(object) = self.all.get_mut(&handle) else { return false };
+        let is_current = object.restore.as_ref().is_some_and(|latest| Arc::ptr_eq(latest, message));
+        object.set_replica(application, is_current);
+        true
+    }
+}
+
+impl State {
+    /// Notes the objects that a successful call created or changed. `has_trailer`: the service reports all of them.
+    pub(crate) fn store_objects(&mut self, call: &Call<'_>, reported: Vec<Reported>, has_trailer: bool) {
+        let is_new = call.function.class() == Class::Create;
+        let Some(session) = call.session.and_then(|number| self.sessions.get_mut(&number)) else { return };
+        if is_new && !has_trailer {
+            (session.has_unknown_objects, self.objects_are_pinned) = (true, true);
+        }
+        for mut object in reported {
+            match (object.is_private, &self.login) {
+                // Another thread logged out meanwhile.
+                (true, None) if has_trailer => continue,
+                (true, None) => object.is_private = false,
+                _ => {}
+            }
+            self.objects.store(call.application, call.session.filter(|_| is_new), object);
+        }
+    }
+}
+
+impl Slot {
+    /// Forgets a session object that the program has destroyed in one application, and destroys it in the others.
+    pub(crate) fn forget_object(&self, handle: u64, destroyed_in: u64) {
+        let replicas = locked(&self.state).objects.remove(handle).map(|object| object.replicas);
+        for (application, _) in replicas.into_iter().flatten().filter(|(other, _)| *other != destroyed_in) {
+            self.destroy_replica(handle, application);
+        }
+    }
+
+    fn destroy_replica(&self, handle: u64, id: u64) {
+        let Some(anchor) = locked(&self.state).application(id).map(|application| application.anchor) else {
+            return;
+        };
+        // If this fails, the application has ended.
+        let _ = self.ask(To::Application(id), &request(Function::C_DestroyObject, vec![anchor, handle], 0));
+    }
+
+    /// Gives an application all session objects that it lacks. The caller holds `recovery`.
+    pub(crate) fn restore_objects(&self, application: u64) -> Attempt<()> {
+        let mut missing = BTreeMap::<u64, Vec<(u64, Arc<[u8]>)>>::new();
+        let version = {
+            let objects = &locked(&self.state).objects;
+            if objects.are_all_at(application) {
+                return Ok(());
+            }
+            for (handle, object) in
+                objects.all.iter().filter(|(_, object)| !object.is_current_at(application))
+            {
+                let restore = object.restore.clone().map(|message| (*handle, message));
+                missing.entry(object.session).or_default().extend(restore);
+            }
+            objects.version
+        };
+        for (session, objects) in missing {
+            // An object belongs to its session at the host too, and ends with it.
+            match self.remote_session(session, host_of(application)) {
+                Ok(remote) if remote.application == application => {
+                    let restore = |batch| self.restore_batch(application, remote.handle, batch);
+                    objects.chunks(RESTORE_BATCH).try_for_each(restore)?;
+                }
+                Ok(_) => return Err(Missed::Ended),
+                // Another thread closed the session.
+                Err(Missed::Refused(Error::SessionHandleInvalid)) => {}
+                Err(missed) => return Err(missed),
+            }
+        }
+        let objects = &mut locked(&self.state).objects;
+        if objects.version == version {
+            objects.complete[host_of(application)] = Some(application);
+        }
+        Ok(())
+    }
+
+    /// An object that the host refuses does not exist there, such as the copy of a key that was destroyed. The client keeps it,
+    /// because the host may just be an older one.
+    fn restore_batch(&self, application: u64, session: u64, batch: &[(u64, Arc<[u8]>)]) -> Attempt<()> {
+        let mut messages = Writer::default();
+        messages.reserve(batch.iter().map(|(_, message)| message.len()).sum(), self.room_for)?;
+        batch.iter().for_each(|(_, message)| messages.raw(message));
+        messages.address(session);
+        let (mut codes, mut transient) = (Vec::new(), None);
+        let written = (messages.written(), batch.len());
+        self.hosts.call(To::Application(application), Manner::default(), written, |message| {
+            let response = Response::parse(message?)?;
+            codes.push(response.code);
+            // A request that is too long for the service is discarded without a trailer, and always will be.
+            if response.trailer.is_some() && TRANSIENT.contains(&response.code) {
+                transient = Some(Error::of(response.code));
+            }
+            Ok(())
+        })?;
+        for ((handle, message), code) in batch.iter().zip(&codes) {
+            if *code != CKR_OK {
+                log::warn!("the service does not restore session object {handle}: {}", Error::of(*code));
+                locked(&self.state).objects.has_refused = true;
+                continue;
+            }
+            let is_wanted = locked(&self.state).objects.restored(*handle, application, message);
+            if !is_wanted {
+                self.destroy_replica(*handle, application);
+            }
+        }
+        // An older host cannot restore them. From now on, calls that need them go to the host that has them.
+        if codes.contains(&CKR_FUNCTION_NOT_SUPPORTED)
+            && !std::mem::replace(&mut locked(&self.state).objects_are_pinned, true)
+        {
+            return Err(Missed::Ended);
+        }
+        transient.map_or(Ok(()), |error| Err(error.into()))
+    }
+}

@@ -1,0 +1,349 @@
+//! What the client knows of one session's operations.
+//!
+//! The service decides what a call does to an operation, and reports the result in each response ([`OperationStatus`]). The
+//! client keeps that report and the [`Journal`]. An active operation is either at the session's host, or pending: then its
+//! requests go to the host together with its next call.
+//!
+//! Two kinds of call return CKR_OK without a round trip, because only another process could make them fail: an Init that repeats
+//! the last accepted one, and data for a digest, signature or verification. Both need the slot's generation to be unchanged,
+//! and are sent before the program itself changes or destroys a key.
+
+use crate::pkcs11::function::{Class, Function, MESSAGE_OPERATIONS, OperationSet, Step, VERIFY_SIGNATURE};
+use crate::pkcs11::journal::Journal;
+use crate::pkcs11::recovery::{SCRATCH, request_with};
+use crate::pkcs11::replay::Replay;
+use crate::pkcs11::response::{OperationStatus, Response};
+use crate::pkcs11::slot::Call;
+use crate::protocol::{Request, Writer};
+use cryptoki_sys::*;
+
+const CIPHERS: OperationSet = CKF_ENCRYPT | CKF_DECRYPT;
+
+/// An Init call without its pointers, so that it can be compared with the next one.
+#[derive(Clone, PartialEq, Eq)]
+pub struct InitArguments {
+    pub function: Function,
+    pub mechanism: CK_MECHANISM_TYPE,
+    pub parameter: Vec<u8>,
+    /// 0 for a digest.
+    pub key: CK_OBJECT_HANDLE,
+}
+
+#[derive(Clone, Default)]
+pub struct Operations {
+    status: OperationStatus,
+    /// The active operations that are not pending.
+    at_host: OperationSet,
+    journal: Journal,
+    /// A request of an active operation names a session object.
+    pub uses_session_objects: bool,
+    /// The slot's generation at which the two following fields were confirmed.
+    generation: u64,
+    /// The operations whose keys were usable.
+    confirmed: OperationSet,
+    /// The last Init that the service accepted, and the status of the operation that it started.
+    accepted: Option<(InitArguments, OperationStatus)>,
+}
+
+/// What the service answered to a call.
+pub struct Outcome<'a> {
+    pub code: CK_RV,
+    /// The request as it was sent.
+    pub message: &'a [u8],
+    /// The response without its trailer.
+    pub body: &'a [u8],
+    pub status: Option<OperationStatus>,
+    /// The slot's generation before the request was sent.
+    pub generation: u64,
+}
+
+impl Call<'_> {
+    /// The operations that this call belongs to, and what it does to them.
+    fn step(&self) -> (OperationSet, Option<Step>) {
+        match self.function.class() {
+            Class::Operation(kinds, step) => (kinds, Some(step)),
+            _ => (0, None),
+        }
+    }
+
+    /// Whether its output buffer, the last argument but one, is NULL.
+    fn asks_length(&self) -> bool {
+        matches!(self.request.words[..], [.., 0, _])
+    }
+
+    /// The operations that this call ends if it succeeds, wherever they are.
+    fn cancels(&self) -> OperationSet {
+        let argument = self.request.words.get(1).copied().unwrap_or_default();
+        match (self.function, self.function.class()) {
+            (Function::C_SetOperationState, _) => !0,
+            (Function::C_SessionCancel, _) if argument & CKF_VERIFY != 0 => argument | VERIFY_SIGNATURE,
+            (Function::C_SessionCancel, _) => argument & !VERIFY_SIGNATURE,
+            (_, Class::Operation(operations, Step::Init)) if argument == 0 => operations,
+            _ => 0,
+        }
+    }
+}
+
+impl Operations {
+    /// The operations that the session's host has.
+    pub fn at_host(&self) -> OperationSet {
+        self.at_host
+    }
+
+    pub fn private(&self) -> OperationSet {
+        self.status.private
+    }
+
+    pub fn has_deferred(&self) -> bool {
+        self.journal.has_deferred()
+    }
+
+    /// Makes operations pending. Returns those of them that the host had.
+    pub fn make_pending(&mut self, operations: OperationSet) -> OperationSet {
+        self.journal.entries(operations).for_each(|entry| entry.is_sent = false);
+        let left = self.at_host & operations;
+        self.at_host &= !operations;
+        left
+    }
+
+    /// Ends operations in the client. Returns those of them that the host had.
+    pub fn end(&mut self, operations: OperationSet) -> OperationSet {
+        let left = self.at_host & operations;
+        if operations & self.status.active != 0 {
+            self.status = self.status.only(!operations);
+            self.at_host &= !operations;
+            self.confirmed &= !operations;
+            self.journal.remove(operations);
+            self.uses_session_objects &= self.status.active != 0;
+        }
+        left
+    }
+
+    /// A copy of the operations, all pending.
+    pub fn snapshot(&self) -> Operations {
+        let mut copy = Operations { accepted: None, confirmed: 0, ..self.clone() };
+        copy.make_pending(!0);
+        copy
+    }
+
+    /// Takes over the operations of a snapshot, which the host has just restored from their saved state.
+    pub fn restore(&mut self, snapshot: &Operations) {
+        self.journal = snapshot.journal.clone();
+        self.journal.entries(!0).for_each(|entry| entry.is_sent = true);
+        self.uses_session_objects = snapshot.uses_session_objects;
+        self.end(!snapshot.status.active);
+    }
+
+    /// The operations of a call that needs no round trip of its own. `None` if it needs one.
+    pub fn deferrable(&self, call: &Call<'_>, generation: u64) -> Option<OperationSet> {
+        /// An upper bound for what such a request has besides its data.
+        const OVERHEAD: usize = 256;
+        let Class::Operation(operations, step) = call.function.class() else { return None };
+        let is_certain = match step {
+            Step::Init => {
+                let accepted = self.accepted.as_ref().map(|(arguments, _)| arguments);
+                self.status.active == 0 && accepted.is_some() && accepted == call.init.as_ref()
+            }
+            Step::Absorb => {
+                let unsettled = self.status.awaiting_pin | self.status.replaceable;
+                self.confirmed & operations & !unsettled != 0
+            }
+            _ => false,
+        };
+        let is_valid = is_certain && self.generation == generation && call.argument_error.is_none();
+        (is_valid && self.journal.has_room(operations, call.request.content() + OVERHEAD))
+            .then_some(operations)
+    }
+
+    /// Keeps a call that is [`Operations::deferrable`].
+    pub fn defer(&mut self, operations: OperationSet, message: &[u8]) {
+        if let Some((_, status)) = self.accepted.as_ref().filter(|_| self.status.active == 0) {
+            (self.status, self.confirmed) = (*status, status.active);
+        }
+        self.journal.defer(operations, message);
+    }
+
+    /// Writes the journal entries that the host needs before it can execute this call.
+    pub fn replay_for(&mut self, call: &Call<'_>, to: &mut Writer) -> Replay {
+        let status = self.status;
+        // A PIN confirms the operation that asked last, so operations that wait for one keep their order.
+        let (essential, also) = match call.step() {
+            _ if call.cancels() != 0 => (0, 0),
+            (kind, Some(Step::Init)) => (kind & !status.replaceable, status.awaiting_pin & !kind),
+            (kinds, Some(_)) => (kinds, status.awaiting_pin),
+            _ if call.function == Function::C_GetOperationState => (!0, 0),
+            _ => (0, !0),
+        };
+        let operations = (essential | also) & status.active;
+        let mut replay = Replay { operations, essential, ..Replay::default() };
+        let lost = operations & self.journal.truncated() & !self.at_host;
+        replay.fail(lost, CKR_DEVICE_ERROR);
+        for entry in self.journal.entries(operations & !lost).filter(|entry| !entry.is_sent) {
+            to.raw(&entry.message);
+            replay.expected.push((entry.operation, entry.response));
+        }
+        replay
+    }
+
+    /// Applies the outcome of a call and of its replay. Returns the operations that must be cancelled at the host.
+    pub fn update(&mut self, call: &mut Call<'_>, replay: &Replay, outcome: &Outcome<'_>) -> OperationSet {
+        self.journal.entries(replay.operations).for_each(|entry| entry.is_sent = true);
+        let replayed = replay.operations & !self.at_host;
+        self.at_host |= replayed;
+        let (kinds, step) = call.step();
+        let is_step = step.is_some_and(|step| step != Step::Init);
+        // A replay cannot make an operation replaceable, so one that is stays pending until a step continues it.
+        let replaceable = replayed & self.status.replaceable & !self.status.awaiting_pin;
+        if replay.error.is_some() {
+            self.accepted = None;
+            let stale = self.make_pending(replay.failed | replaceable | kinds) | kinds;
+            if is_step {
+                // As in the process, a cipher that fails leaves the other operation of a dual-function call alone.
+                let cipher = kinds & replay.failed & CIPHERS;
+                self.end(if cipher != 0 { cipher } else { kinds });
+            }
+            return stale;
+        }
+        let reported =
+            outcome.status.unwrap_or_else(|| infer(self.status.only(self.at_host), call, outcome.code));
+        let rejected = replay.failed | replaceable & reported.active & !reached(call, outcome.code);
+        let mut stale = self.make_pending(rejected);
+        self.apply(call, reported.only(!rejected), outcome);
+        if !matches!(outcome.code, CKR_OK | CKR_BUFFER_TOO_SMALL) {
+            self.accepted = None;
+        }
+        if is_step && outcome.status.is_none() && outcome.code == CKR_HOST_MEMORY {
+            // The service has discarded a request that was too long, without executing it. An error ends the operation.
+            stale |= self.end(kinds) | kinds;
+        }
+        stale
+    }
+
+    /// Takes over the status that the host reported, and records the call if later ones depend on it.
+    fn apply(&mut self, call: &mut Call<'_>, reported: OperationStatus, outcome: &Outcome<'_>) {
+        let (before, succeeded) = (self.status, outcome.code == CKR_OK);
+        let (kinds, step) = call.step();
+        let started = if succeeded && step == Some(Step::Init) { kinds } else { 0 };
+        let cancelled = if succeeded { call.cancels() } else { 0 };
+        self.end(self.at_host & !reported.active | started | cancelled);
+        // Such as operations that C_SetOperationState restored.
+        let unknown = reported.active & !self.status.active & !started;
+        if unknown != 0 {
+            self.journal.truncate(unknown);
+        }
+        self.status = self.status.only(!reported.active).union(reported);
+        self.at_host = reported.active;
+        self.uses_session_objects |= call.names_session_object && self.status.active != 0;
+        let continuing = kinds & reported.active;
+        if continuing == 0 {
+            return;
+        }
+        let advances = succeeded && matches!(step, Some(Step::Init | Step::Absorb | Step::Update));
+        let was_refused = outcome.code == CKR_USER_NOT_LOGGED_IN && step != Some(Step::Init);
+        let refused = if was_refused { continuing & reported.awaiting_pin } else { 0 };
+        // Even a length query makes a replaceable operation an ordinary one.
+        let mut recorded =
+            continuing & reached(call, outcome.code) & if advances { !0 } else { before.replaceable };
+        if continuing & MESSAGE_OPERATIONS & !reported.in_message != 0 && started == 0 {
+            self.journal.rewind(continuing);
+            recorded = 0;
+        }
+        match call.function.halves() {
+            Some(halves) => self.record_halves(halves, recorded | refused, outcome),
+            None if recorded | refused != 0 => {
+                self.journal.record(kinds, outcome.message, Some(outcome.body))
+            }
+            None => {}
+        }
+        if advances {
+            self.confirm(call, continuing, outcome);
+        }
+    }
+
+    /// Records a dual-function call as one update for each of these operations, so that each can be replayed alone.
+    fn record_halves(&mut self, halves: [Function; 2], operations: OperationSet, outcome: &Outcome<'_>) {
+        let parsed = Request::read(&outcome.message[4..]).ok().zip(Response::parse(outcome.body).ok());
+        let Some((request, response)) = parsed else { return self.journal.truncate(operations) };
+        let [_, input, input_length, output, _] = request.words[..] else { return };
+        for half in halves {
+            let Class::Operation(kind, step) = half.class() else { continue };
+            let memory = request.memory.clone();
+            let update = match (step, halves[0]) {
+                _ if kind & operations == 0 => continue,
+                (Step::Update, _) => Request::new(half.name(), request.words.clone(), memory),
+                (_, Function::C_EncryptUpdate) => {
+                    Request::new(half.name(), vec![0, input, input_length], memory)
+                }
+                _ => {
+                    let plaintext = response.output_at(output).unwrap_or_default();
+                    request_with(half, vec![0, SCRATCH, plaintext.len() as u64], plaintext)
+                }
+            };
+            let mut message = Writer::default();
+            update.write(&mut message);
+            let is_silent = step == Step::Absorb && outcome.code == CKR_OK;
+            self.journal.record(kind, message.written(), (!is_silent).then_some(outcome.body));
+        }
+    }
+
+    /// Notes that the service has accepted the keys of these operations.
+    fn confirm(&mut self, call: &mut Call<'_>, kinds: OperationSet, outcome: &Outcome<'_>) {
+        if self.generation != outcome.generation {
+            (self.generation, self.confirmed, self.accepted) = (outcome.generation, 0, None);
+        }
+        let status = self.status.only(kinds);
+        // An older service does not say whether an operation waits for a PIN.
+        if outcome.status.is_some() {
+            self.confirmed |= kinds;
+        }
+        if let Some(arguments) = call.init.take() {
+            self.accepted = (status.awaiting_pin == 0).then_some((arguments, status));
+        }
+    }
+}
+
+/// The operations that a call with this return value has reached. A length query of a dual-function call reaches only the cipher.
+fn reached(call: &Call<'_>, code: CK_RV) -> OperationSet {
+    let (kinds, _) = call.step();
+    match code {
+        CKR_OK if !call.asks_length() => kinds,
+        CKR_OK | CKR_BUFFER_TOO_SMALL if call.function.halves().is_some() => kinds & CIPHERS,
+        CKR_OK | CKR_BUFFER_TOO_SMALL => kinds,
+        _ => 0,
+    }
+}
+
+/// The status after a call at an older service, which reports none. In doubt, an operation counts as active: then its calls go
+/// to the service, which knows.
+fn infer(before: OperationStatus, call: &Call<'_>, code: CK_RV) -> OperationStatus {
+    /// The operations that nearly always have a private or secret key.
+    const PRIVATE: OperationSet =
+        CKF_DECRYPT | CKF_SIGN | CKF_SIGN_RECOVER | CKF_MESSAGE_DECRYPT | CKF_MESSAGE_SIGN;
+    const SAVEABLE: OperationSet = CKF_DIGEST | CKF_SIGN | CKF_VERIFY;
+    let started =
+        |active| OperationStatus { active, private: active & PRIVATE, ..OperationStatus::default() };
+    match (call.function.class(), code) {
+        (_, CKR_OK) if call.function == Function::C_SetOperationState => {
+            OperationStatus { replaceable: SAVEABLE, ..started(SAVEABLE) }
+        }
+        (_, CKR_OK) if call.cancels() != 0 => before.only(!call.cancels()),
+        (Class::Operation(kinds, Step::Init), CKR_OK) => before.only(!kinds).union(started(kinds)),
+        (Class::Operation(kinds, Step::Final), CKR_OK) => before.only(!kinds),
+        (Class::Operation(kinds, Step::Output), CKR_OK) if !call.asks_length() => before.only(!kinds),
+        (Class::Operation(kinds, _), CKR_OK) => {
+            OperationStatus { replaceable: before.replaceable & !kinds, ..before }
+        }
+        (Class::Operation(_, Step::Init), _) | (_, CKR_BUFFER_TOO_SMALL) => before,
+        (Class::Operation(kinds, _), CKR_USER_NOT_LOGGED_IN) => {
+            OperationStatus { replaceable: before.replaceable | kinds & before.active, ..before }
+        }
+        (Class::Operation(kinds, _), _) if kinds.count_ones() == 1 && kinds & MESSAGE_OPERATIONS == 0 => {
+            if call.function == Function::C_DigestKey {
+                before
+            } else {
+                before.only(!kinds)
+            }
+        }
+        _ => before,
+    }
+}

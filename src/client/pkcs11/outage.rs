@@ -1,0 +1,297 @@
+//! What a process knows about the availability of a slot's services, across fork, C_Finalize and C_Initialize.
+//!
+//! This is a circuit breaker. While it is closed, calls connect and retry. It opens when every host has failed and the outage has
+//! lasted for [`MAX_WAIT`], or at once if no service has ever answered. While it is open, calls fail without touching the
+//! network, except that one of them probes the hosts now and then. A host that passes the probe may be connected to. Only a
+//! successful greeting or call closes the breaker.
+
+use crate::transport::alive::PROBE_TIMEOUT;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, Instant};
+use strongroom_base::lock::locked;
+use strongroom_model::config::RemoteSlot;
+
+/// How long calls wait for a service that restarts.
+pub const MAX_WAIT: Duration = Duration::from_secs(30);
+
+/// The pause after a failed probe is a multiple of the time that it took. The factor doubles from the first to the second value.
+const BACKOFF_FACTORS: (u32, u32) = (4, 16);
+const MAX_PROBE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Now and then a probe has a longer timeout, or a host behind a slow link would never pass.
+const LONG_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+const LONG_PROBE_INTERVAL: Duration = Duration::from_secs(30);
+
+/// A leaf lock, which calls take only after a failure. A fork holds it (`fork::guard`).
+static SLOTS: Mutex<Vec<Record>> = Mutex::new(Vec::new());
+
+pub(crate) struct Record {
+    slot: RemoteSlot,
+    flags: Arc<Flags>,
+    outage: Option<Outage>,
+    /// The first failure since a service last answered. Unlike `outage`, it does not become stale.
+    first_failure: Option<Instant>,
+}
+
+#[derive(Default)]
+struct Flags {
+    has_answered: AtomicBool,
+    /// Whether `Record::outage` is set.
+    is_failing: AtomicBool,
+}
+
+/// A set of a slot's hosts: one bit for each index.
+pub type HostSet = u32;
+
+/// The failures since a service last answered.
+struct Outage {
+    since: Instant,
+    last_failure: Instant,
+    failed: HostSet,
+    is_open: bool,
+    /// The hosts that passed the last probe, and have not failed since.
+    reachable: HostSet,
+    /// The last failure was an immediate refusal on this machine. That costs nothing, so every call may try again.
+    is_cheap: bool,
+    backoff_factor: u32,
+    next_probe: Instant,
+    next_long_probe: Instant,
+}
+
+impl Outage {
+    fn new(since: Instant) -> Outage {
+        Outage {
+            since,
+            last_failure: since,
+            failed: 0,
+            is_open: false,
+            reachable: 0,
+            is_cheap: false,
+            backoff_factor: BACKOFF_FACTORS.0,
+            next_probe: since,
+            next_long_probe: since,
+        }
+    }
+
+    /// A short outage that nobody has observed for long is probably over. The next failure begins another one.
+    fn is_stale(&self, now: Instant) -> bool {
+        !self.is_open && now > self.last_failure + MAX_WAIT
+    }
+
+    fn back_off(&mut self, cost: Duration, max_pause: Duration) {
+        let pause = if self.is_cheap { Duration::ZERO } else { cost * self.backoff_factor };
+        self.next_probe = Instant::now() + pause.min(max_pause);
+        self.backoff_factor = (self.backoff_factor * 2).min(BACKOFF_FACTORS.1);
+    }
+}
+
+/// What a call may do.
+pub enum Admission {
+    /// The breaker is closed.
+    All,
+    /// Connect to these hosts only, which may be none.
+    Only(HostSet),
+    /// Probe the hosts with this timeout, and report to [`Breaker::probed`].
+    Probe(Duration),
+}
+
+/// A handle to the process-wide record of one slot.
+#[derive(Clone)]
+pub struct Breaker {
+    index: usize,
+    flags: Arc<Flags>,
+}
+
+pub(crate) fn lock() -> MutexGuard<'static, Vec<Record>> {
+    locked(&SLOTS)
+}
+
+impl Breaker {
+    /// Slots share a record if they differ only in the number that programs see.
+    pub fn of(slot: &RemoteSlot) -> Breaker {
+        let (slot, mut records) = (RemoteSlot { id: 0, ..slot.clone() }, lock());
+        let index = records.iter().position(|record| record.slot == slot).unwrap_or_else(|| {
+            records.push(Record { slot, flags: Arc::default(), outage: None, first_failure: None });
+            records.len() - 1
+        });
+        Breaker { index, flags: Arc::clone(&records[index].flags) }
+    }
+
+    /// Whether a service has ever answered this process or one of its ancestors.
+    pub fn has_answered(&self) -> bool {
+        self.flags.has_answered.load(Ordering::Relaxed)
+    }
+
+    /// Whether a host has failed, and none has answered since.
+    pub fn is_failing(&self) -> bool {
+        self.flags.is_failing.load(Ordering::Relaxed)
+    }
+
+    fn with_outage<T>(&self, work: impl FnOnce(&mut Outage) -> T) -> Option<T> {
+        if self.is_failing() { lock()[self.index].outage.as_mut().map(work) } else { None }
+    }
+
+    pub fn is_open(&self) -> bool {
+        self.with_outage(|outage| outage.is_open).unwrap_or(false)
+    }
+
+    /// Whether the breaker is open because of immediate refusals on this machine.
+    pub fn is_refused_locally(&self) -> bool {
+        self.with_outage(|outage| outage.is_open && outage.is_cheap).unwrap_or(false)
+    }
+
+    /// How long calls still wait in the present outage. `None` if there is none, or the breaker is open.
+    pub fn time_left(&self) -> Option<Duration> {
+        let now = Instant::now();
+        self.with_outage(|outage| {
+            let is_waiting = !outage.is_open && !outage.is_stale(now);
+            is_waiting.then(|| (outage.since + MAX_WAIT).saturating_duration_since(now))
+        })?
+    }
+
+    /// A service has answered.
+    pub fn succeeded(&self) {
+        if self.is_failing() || !self.has_answered() {
+            self.flags.has_answered.store(true, Ordering::Relaxed);
+            self.close();
+        }
+    }
+
+    /// A socket has accepted a connection. That ends an outage in which it refused them, but not one in which its service hung.
+    pub fn accepted(&self) {
+        if self.with_outage(|outage| outage.is_cheap) == Some(true) {
+            self.close();
+        }
+    }
+
+    fn close(&self) {
+        let record = &mut lock()[self.index];
+        (record.outage, record.first_failure) = (None, None);
+        self.flags.is_failing.store(false, Ordering::Relaxed);
+    }
+
+    /// Whether no service has answered since a failure that is longer ago than calls wait.
+    pub fn has_failed_for_long(&self) -> bool {
+        lock()[self.index].first_failure.is_some_and(|since| since.elapsed() >= MAX_WAIT)
+    }
+
+    /// A host has failed, after the client had waited for it from `since` on. `is_local`: it is on this machine.
+    pub fn failed(&self, host: usize, since: Instant, is_local: bool) {
+        let (now, record) = (Instant::now(), &mut lock()[self.index]);
+        record.first_failure.get_or_insert(since);
+        record.outage.take_if(|outage| outage.is_stale(since));
+        let outage = record.outage.get_or_insert_with(|| Outage::new(since));
+        self.flags.is_failing.store(true, Ordering::Relaxed);
+        outage.last_failure = now;
+        outage.failed |= 1 << host;
+        outage.is_cheap = is_local && now - since < PROBE_TIMEOUT;
+        if !outage.is_open {
+            let have_all_failed = outage.failed.count_ones() as usize == record.slot.service.len();
+            outage.is_open = have_all_failed && (!self.has_answered() || now >= outage.since + MAX_WAIT);
+            (outage.next_probe, outage.next_long_probe) = (now, now + LONG_PROBE_INTERVAL);
+        } else if outage.reachable & 1 << host != 0 {
+            outage.reachable &= !(1 << host);
+            // A host that passes probes and then hangs costs seconds each time.
+            outage.back_off(now - since, MAX_WAIT);
+        }
+    }
+
+    pub fn admit(&self) -> Admission {
+        let admit = |outage: &mut Outage| {
+            let now = Instant::now();
+            if !outage.is_open {
+                return Admission::All;
+            }
+            if outage.reachable != 0 || now < outage.next_probe {
+                return Admission::Only(outage.reachable);
+            }
+            if outage.is_cheap {
+                return Admission::Probe(PROBE_TIMEOUT);
+            }
+            // Keeps other threads from probing. It is a time and not a flag, because a forked child lacks the probing thread.
+            // If nobody has probed for long, the outage may be over, and concurrent calls must not fail for one probe.
+            if now < outage.next_probe + MAX_PROBE_INTERVAL {
+                outage.next_probe = now + MAX_PROBE_INTERVAL;
+            }
+            if now < outage.next_long_probe {
+                return Admission::Probe(PROBE_TIMEOUT);
+            }
+            outage.next_long_probe = now + LONG_PROBE_INTERVAL;
+            Admission::Probe(LONG_PROBE_TIMEOUT)
+        };
+        self.with_outage(admit).unwrap_or(Admission::All)
+    }
+
+    /// Records which hosts passed a probe that took `cost`. `is_local`: all hosts are on this machine.
+    pub fn probed(&self, reachable: HostSet, cost: Duration, is_local: bool) {
+        self.with_outage(|outage| {
+            outage.reachable = reachable;
+            if reachable == 0 {
+                outage.is_cheap = is_local && cost < PROBE_TIMEOUT;
+                outage.back_off(cost, MAX_PROBE_INTERVAL);
+            }
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use strongroom_model::config::Address;
+
+    /// The breaker of a slot with two hosts, one of which has answered.
+    fn breaker(name: &str) -> Breaker {
+        let service = vec![Address::Unix(name.into()); 2];
+        let breaker = Breaker::of(&RemoteSlot { id: 0, service, account: None, identity: None, theirs: 0 });
+        breaker.succeeded();
+        breaker
+    }
+
+    #[test]
+    fn the_breaker_opens_when_all_hosts_have_failed_and_lets_one_caller_probe() {
+        let breaker = breaker("opens");
+        breaker.failed(0, Instant::now() - MAX_WAIT, false);
+        assert!(matches!(breaker.admit(), Admission::All));
+        breaker.failed(1, Instant::now(), false);
+        assert!(matches!([breaker.admit(), breaker.admit()], [Admission::Probe(_), Admission::Only(0)]));
+        breaker.probed(0b10, PROBE_TIMEOUT, false);
+        assert!(matches!(breaker.admit(), Admission::Only(0b10)));
+        breaker.failed(1, Instant::now() - MAX_WAIT, false);
+        assert!(matches!(breaker.admit(), Admission::Only(0)));
+        breaker.succeeded();
+        assert!(matches!(breaker.admit(), Admission::All));
+    }
+
+    #[test]
+    fn after_an_idle_time_no_caller_fails_for_the_probe_of_another() {
+        let breaker = breaker("idle");
+        (0..2).for_each(|host| breaker.failed(host, Instant::now() - MAX_WAIT, false));
+        breaker.with_outage(|outage| outage.next_probe -= MAX_WAIT);
+        assert!(matches!([breaker.admit(), breaker.admit()], [Admission::Probe(_), Admission::Probe(_)]));
+        breaker.probed(0, PROBE_TIMEOUT, false);
+        assert!(matches!(breaker.admit(), Admission::Only(0)));
+    }
+
+    #[test]
+    fn a_socket_that_accepts_again_ends_an_outage_of_refusals_only() {
+        let breaker = breaker("accepts");
+        breaker.failed(0, Instant::now() - MAX_WAIT, true);
+        breaker.accepted();
+        assert!(breaker.has_failed_for_long());
+        breaker.failed(0, Instant::now(), true);
+        breaker.accepted();
+        assert!(!breaker.has_failed_for_long() && !breaker.is_failing());
+    }
+
+    #[test]
+    fn a_failure_long_ago_does_not_shorten_the_next_wait() {
+        let breaker = breaker("stale");
+        breaker.failed(0, Instant::now(), false);
+        let long_ago = Instant::now() - MAX_WAIT - Duration::from_secs(1);
+        breaker.with_outage(|outage| (outage.since, outage.last_failure) = (long_ago, long_ago));
+        assert_eq!(breaker.time_left(), None);
+        (0..2).for_each(|host| breaker.failed(host, Instant::now(), false));
+        assert!(breaker.time_left().is_some_and(|left| left > MAX_WAIT / 2));
+    }
+}

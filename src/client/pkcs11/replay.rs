@@ -1,0 +1,73 @@
+//! The requests that go ahead of a call so that the host has the same operations as the client: cancellations of those that have
+//! ended, and the journal entries of those that the host lacks.
+
+use crate::pkcs11::function::{Class, Function, OperationSet, Step, VERIFY_SIGNATURE};
+use crate::pkcs11::journal::fingerprint;
+use crate::pkcs11::response::Response;
+use crate::pkcs11::slot::Call;
+use crate::protocol::Request;
+use cryptoki_sys::*;
+use strongroom_base::error::{Error, Result};
+
+/// The requests that end exactly these operations, or the search (CKF_FIND_OBJECTS). The caller fills in the session.
+pub fn cancellations(flags: CK_FLAGS) -> impl Iterator<Item = Request<'static>> {
+    // CKF_VERIFY would end both kinds of verification. An Init without a mechanism ends one.
+    let others = flags & !(CKF_VERIFY | VERIFY_SIGNATURE);
+    let request = |flags: CK_FLAGS, function: Function, words: &[u64]| {
+        (flags != 0).then(|| Request::new(function.name(), words.to_vec(), Vec::new()))
+    };
+    let cancel = request(others, Function::C_SessionCancel, &[0, others]);
+    let verify = request(flags & CKF_VERIFY, Function::C_VerifyInit, &[0; 3]);
+    let verify_signature = request(flags & VERIFY_SIGNATURE, Function::C_VerifySignatureInit, &[0; 5]);
+    cancel.into_iter().chain(verify).chain(verify_signature)
+}
+
+/// The journal entries that are sent ahead of one call, and what became of them.
+#[derive(Default)]
+pub struct Replay {
+    /// The active operations that the host must have for the call.
+    pub operations: OperationSet,
+    /// Those of them without which the call has no meaningful result.
+    pub essential: OperationSet,
+    /// For each entry: its operation, and [`crate::pkcs11::journal::Entry::response`].
+    pub expected: Vec<(OperationSet, Option<u64>)>,
+    /// The operations that could not be rebuilt.
+    pub failed: OperationSet,
+    /// Why the first essential one could not.
+    pub error: Option<CK_RV>,
+}
+
+impl Replay {
+    /// Checks the response to the entry with this index. `DataInvalid` if it has output where there can be none.
+    pub fn check(&mut self, index: usize, response: &Response<'_>) -> Result<()> {
+        let (operation, expected) = self.expected[index];
+        if expected.is_none() && response.output().next().is_some() {
+            return Err(Error::DataInvalid);
+        }
+        if !expected.map_or(response.code == CKR_OK, |first| first == fingerprint(response.body)) {
+            if operation & self.essential != 0 && self.error.is_none() {
+                response.log_reasons();
+            }
+            self.fail(operation, if response.code == CKR_OK { CKR_DEVICE_ERROR } else { response.code });
+        }
+        Ok(())
+    }
+
+    pub fn fail(&mut self, operations: OperationSet, code: CK_RV) {
+        self.failed |= operations;
+        if operations & self.essential != 0 {
+            self.error.get_or_insert(code);
+        }
+    }
+
+    /// The return value of a call whose operation could not be rebuilt. The response to such a call means nothing.
+    pub fn error_for(&self, call: &Call<'_>) -> Option<CK_RV> {
+        let code = self.error?;
+        Some(match (call.argument_error, call.function.class()) {
+            (Some(error), _) => error.code(),
+            // As in the process, the operation stays until its next step reports the error.
+            (None, Class::Operation(_, Step::Init)) => CKR_OPERATION_ACTIVE,
+            (None, _) => code,
+        })
+    }
+}

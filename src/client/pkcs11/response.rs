@@ -1,0 +1,215 @@
+//! Responses on the wire (docs/protocol.md): a return value, the output, and a trailer.
+//!
+//! The trailer tells the client what a call did at the service, so that the client need not infer it. A service sends one only
+//! if the request asks for it, and older services never do.
+
+use crate::pkcs11::function::OperationSet;
+use crate::protocol::{Reader, Writer};
+use cryptoki_sys::CK_RV;
+use strongroom_base::error::{Error, Result};
+
+const FIELD_STATUS: usize = 1;
+const FIELD_OBJECT: usize = 2;
+const FIELD_REASON: usize = 3;
+
+/// A response that was checked to be well-formed.
+pub struct Response<'a> {
+    pub code: CK_RV,
+    /// The return value and the output, without the trailer.
+    pub body: &'a [u8],
+    pub trailer: Option<Trailer<'a>>,
+}
+
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Trailer<'a> {
+    /// The session's operations after a call that affects them.
+    pub status: Option<OperationStatus>,
+    /// The session objects that the call created or changed.
+    pub objects: Vec<SealedObject<'a>>,
+    /// Why the call was refused.
+    pub reasons: Vec<(Error, &'a str)>,
+}
+
+/// The state of a session's operations. Each further set is a subset of `active`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct OperationStatus {
+    pub active: OperationSet,
+    /// A logout ends them.
+    pub private: OperationSet,
+    /// A new operation of the same kind may replace them.
+    pub replaceable: OperationSet,
+    /// They wait for the PIN of a key with CKA_ALWAYS_AUTHENTICATE.
+    pub awaiting_pin: OperationSet,
+    /// They are in the middle of a multi-part message.
+    pub in_message: OperationSet,
+}
+
+/// A session object, encrypted so that only a service of the same token can open it.
+#[derive(Debug, PartialEq, Eq)]
+pub struct SealedObject<'a> {
+    pub handle: u64,
+    pub is_private: bool,
+    /// Empty if the service could not seal it.
+    pub sealed: &'a [u8],
+}
+
+impl OperationStatus {
+    fn sets(self) -> [OperationSet; 5] {
+        [self.active, self.private, self.replaceable, self.awaiting_pin, self.in_message]
+    }
+
+    fn from_sets([active, private, replaceable, awaiting_pin, in_message]: [OperationSet; 5]) -> Self {
+        OperationStatus { active, private, replaceable, awaiting_pin, in_message }
+    }
+
+    /// The status of these operations alone.
+    pub fn only(self, operations: OperationSet) -> Self {
+        Self::from_sets(self.sets().map(|set| set & operations))
+    }
+
+    pub fn union(self, other: Self) -> Self {
+        let (own, other) = (self.sets(), other.sets());
+        Self::from_sets(std::array::from_fn(|index| own[index] | other[index]))
+    }
+}
+
+impl<'a> Response<'a> {
+    /// `DataInvalid` for a message that is no response.
+    pub fn parse(message: &'a [u8]) -> Result<Response<'a>> {
+        let mut reader = Reader(message);
+        let code = reader.word()? as CK_RV;
+        for _ in 0..reader.count()? {
+            reader.word()?;
+            reader.bytes()?;
+        }
+        let body = &message[..message.len() - reader.0.len()];
+        let trailer = if reader.0.is_empty() { None } else { Some(Trailer::parse(reader)?) };
+        Ok(Response { code, body, trailer })
+    }
+
+    /// The output: each piece with its address in the client's memory.
+    pub fn output(&self) -> impl Iterator<Item = (u64, &'a [u8])> + use<'a> {
+        let mut reader = Reader(self.body.get(8 + 4..).unwrap_or_default());
+        std::iter::from_fn(move || reader.word().ok().zip(reader.bytes().ok()))
+    }
+
+    /// The output that begins at this address.
+    pub fn output_at(&self, address: u64) -> Option<&'a [u8]> {
+        self.output().find_map(|(start, bytes)| (start == address).then_some(bytes))
+    }
+
+    /// The number that the output has at this address.
+    pub fn word_at(&self, address: u64) -> Option<u64> {
+        Reader(self.output_at(address)?).word().ok()
+    }
+
+    /// Logs the reasons for a refusal, and gives them to the call trace.
+    pub fn log_reasons(&self) {
+        /// Limits for what a service can write into the program's log with one response.
+        const MAX_REASONS: usize = 8;
+        const MAX_REASON_LENGTH: usize = 1024;
+        for (error, reason) in self.trailer.iter().flat_map(|trailer| &trailer.reasons).take(MAX_REASONS) {
+            let _ = error.because(&reason[..reason.floor_char_boundary(MAX_REASON_LENGTH)]);
+        }
+    }
+}
+
+impl<'a> Trailer<'a> {
+    fn parse(mut reader: Reader<'a>) -> Result<Trailer<'a>> {
+        let mut trailer = Trailer::default();
+        for _ in 0..reader.count()? {
+            let (tag, mut field) = (reader.count()?, Reader(reader.bytes()?));
+            match tag {
+                FIELD_STATUS => {
+                    let mut sets = [0; 5];
+                    for set in &mut sets {
+                        *set = field.count()? as OperationSet;
+                    }
+                    trailer.status = Some(OperationStatus::from_sets(sets).only(sets[0]));
+                }
+                FIELD_OBJECT => {
+                    let (handle, is_private) = (field.word()?, field.count()? != 0);
+                    trailer.objects.push(SealedObject { handle, is_private, sealed: field.0 });
+                }
+                FIELD_REASON => {
+                    let error = Error::of(field.word()? as CK_RV);
+                    trailer.reasons.push((error, str::from_utf8(field.0).map_err(|_| Error::DataInvalid)?));
+                }
+                // A field of a newer service.
+                _ => {}
+            }
+        }
+        Ok(trailer)
+    }
+
+    /// Appends the trailer to a response whose output was written.
+    pub fn write(&self, to: &mut Writer) {
+        let header = |to: &mut Writer, tag: usize, length: usize| {
+            to.count(tag);
+            to.count(length);
+        };
+        to.count(self.status.iter().len() + self.objects.len() + self.reasons.len());
+        if let Some(status) = self.status {
+            header(to, FIELD_STATUS, 5 * 4);
+            status.sets().into_iter().for_each(|set| to.count(set as usize));
+        }
+        for object in &self.objects {
+            header(to, FIELD_OBJECT, 8 + 4 + object.sealed.len());
+            to.word(object.handle);
+            to.count(object.is_private.into());
+            to.raw(object.sealed);
+        }
+        for (error, reason) in &self.reasons {
+            header(to, FIELD_REASON, 8 + reason.len());
+            to.word(error.code());
+            to.raw(reason.as_bytes());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use cryptoki_sys::{CKF_DIGEST, CKF_SIGN};
+
+    fn body(pieces: u64) -> Writer {
+        let mut body = Writer::default();
+        body.word(0);
+        body.count(pieces as usize);
+        for number in 0..pieces {
+            body.word(8 * number);
+            body.bytes(&number.to_le_bytes());
+        }
+        body
+    }
+
+    #[test]
+    fn a_trailer_is_read_as_written_or_not_at_all() {
+        let trailer = Trailer {
+            status: Some(OperationStatus {
+                active: CKF_SIGN | CKF_DIGEST,
+                private: CKF_SIGN,
+                ..Default::default()
+            }),
+            objects: vec![SealedObject { handle: 7, is_private: true, sealed: b"sealed" }],
+            reasons: vec![(Error::KeyFunctionNotPermitted, "CKA_SIGN is false")],
+        };
+        let (mut message, body_length) = (body(1), body(1).written().len());
+        trailer.write(&mut message);
+        let message = message.written();
+        let response = Response::parse(message).expect("a response");
+        assert_eq!((response.body, response.trailer), (&message[..body_length], Some(trailer)));
+        for length in (0..message.len()).filter(|length| *length != body_length) {
+            assert!(Response::parse(&message[..length]).is_err(), "{length} bytes");
+        }
+    }
+
+    /// Older services write each handle of a search result as a piece of its own.
+    #[test]
+    fn the_output_may_have_any_number_of_pieces() {
+        let message = body(20_000);
+        let response = Response::parse(message.written()).expect("a response");
+        assert_eq!((response.output().count(), response.word_at(8 * 19_999)), (20_000, Some(19_999)));
+        assert!(response.trailer.is_none());
+    }
+}

@@ -1,0 +1,75 @@
+//! Chooses the host for a call.
+//!
+//! * A session's operations start at the host with the fewest calls, and stay there while it answers.
+//! * Calls that create objects, search, or use a session object go to one host, the program's home. Any host can restore session
+//!   objects, but that takes a round trip.
+
+use crate::pkcs11::function::{Class, Function};
+use crate::pkcs11::slot::{Call, Slot};
+use strongroom_base::error::Result;
+use strongroom_base::lock::locked;
+
+/// Where a call goes.
+#[derive(Clone, Copy)]
+pub(crate) struct Route {
+    pub host: usize,
+    /// The host must have the program's session objects.
+    pub needs_objects: bool,
+}
+
+impl Slot {
+    pub(crate) fn route(&self, call: &Call<'_>) -> Result<Route> {
+        // A mechanism's parameter may name further keys. After a new PIN, the host seals the private objects again.
+        let mut needs_objects = call.names_session_object
+            || call.function.class() == Class::Create
+            || matches!(call.function, Function::C_FindObjectsInit | Function::C_SetPIN);
+        let mut bound = None;
+        if let Some(number) = call.session.filter(|_| call.affects_operations) {
+            let mut state = locked(&self.state);
+            let objects_are_pinned = state.objects_are_pinned;
+            let session = state.session(number)?;
+            if self.hosts.count() > 1 {
+                session.retain_remotes(|application| self.hosts.has(application));
+            }
+            needs_objects |= session.operations.uses_session_objects;
+            // The objects are at the home host alone, so the operations must move there.
+            let must_move = needs_objects && objects_are_pinned;
+            bound = (session.operations.at_host() != 0 && !must_move).then_some(session.host);
+        }
+        // It asks about the session's last call.
+        if let (Function::C_GetSessionValidationFlags, Some(number)) = (call.function, call.session) {
+            let last = locked(&self.state).session(number)?.last_host;
+            bound = Some(last).filter(|host| !self.hosts.is_resting(*host));
+        }
+        let host = match call.host.or(bound) {
+            Some(host) => host,
+            None if self.hosts.count() == 1 => 0,
+            None if needs_objects => self.home(),
+            None => self.hosts.least_busy(),
+        };
+        Ok(Route { host, needs_objects })
+    }
+
+    /// When the home host fails, another one takes its place for good.
+    fn home(&self) -> usize {
+        let before = locked(&self.state).home;
+        if let Some(home) = before.filter(|home| !self.hosts.is_resting(*home)) {
+            return home;
+        }
+        let next = self.hosts.preferred();
+        let mut state = locked(&self.state);
+        // Another thread may have been faster.
+        let home = state.home.filter(|home| Some(*home) != before).unwrap_or(next);
+        state.home = Some(home);
+        home
+    }
+
+    /// Another host for a change that these hosts refused because they are cut off from their cluster.
+    pub(crate) fn detour(&self, call: &Call<'_>, refused: &[usize]) -> Option<usize> {
+        let is_pinned =
+            call.affects_operations || call.names_session_object && locked(&self.state).objects_are_pinned;
+        self.hosts
+            .in_order()
+            .find(|host| !is_pinned && !refused.contains(host) && !self.hosts.is_resting(*host))
+    }
+}

@@ -1,0 +1,114 @@
+//! C_GetOperationState and C_SetOperationState, which pkcs11-provider calls for each signature. A saved state opens only in the
+//! application that made it. So the client keeps the journals of the latest states, and has another application save them again.
+
+use crate::pkcs11::connection::host_of;
+use crate::pkcs11::function::Function;
+use crate::pkcs11::operations::Operations;
+use crate::pkcs11::recovery::{SCRATCH, request, request_with};
+use crate::pkcs11::slot::{Call, Deliver, Slot};
+use crate::protocol::Given;
+use cryptoki_sys::*;
+use std::sync::Arc;
+use strongroom_base::error::{Error, Result};
+use strongroom_base::lock::locked;
+
+const MAX_SAVED: usize = 16;
+
+/// More bytes than any saved state has.
+const STATE_ROOM: u64 = 8192;
+
+pub(crate) struct SavedState {
+    bytes: Vec<u8>,
+    /// `None` for an application of the parent process.
+    application: Option<u64>,
+    operations: Operations,
+}
+
+impl SavedState {
+    pub fn for_child(&self) -> SavedState {
+        SavedState { bytes: self.bytes.clone(), application: None, operations: self.operations.clone() }
+    }
+}
+
+impl Slot {
+    /// C_GetOperationState.
+    pub(crate) fn save_state(&self, call: &mut Call<'_>, deliver: Deliver<'_>) -> Result<CK_RV> {
+        let number = call.session.ok_or(Error::SessionHandleInvalid)?;
+        let (address, mut bytes) = (call.request.words.get(1).copied().unwrap_or_default(), None);
+        let code = self.call(call, &mut |response| {
+            bytes = response.output_at(address).map(<[u8]>::to_vec);
+            deliver(response)
+        })?;
+        if let Some(bytes) = bytes.filter(|_| code == CKR_OK) {
+            let mut state = locked(&self.state);
+            let operations = state.session(number)?.operations.snapshot();
+            if state.saved.len() >= MAX_SAVED {
+                state.saved.pop_front();
+            }
+            state.saved.push_back(Arc::new(SavedState {
+                bytes,
+                application: Some(call.application),
+                operations,
+            }));
+        }
+        Ok(code)
+    }
+
+    /// C_SetOperationState.
+    pub(crate) fn restore_state(&self, call: &mut Call<'_>, deliver: Deliver<'_>) -> Result<CK_RV> {
+        let number = call.session.ok_or(Error::SessionHandleInvalid)?;
+        let given = call.request.first_content();
+        let saved = locked(&self.state).saved.iter().find(|saved| Some(&*saved.bytes) == given).cloned();
+        let Some(saved) = saved else { return self.restore_at_any_host(call, deliver) };
+        call.host = saved.application.filter(|id| self.hosts.has(*id)).map(host_of);
+        let mut code = self.call(call, deliver)?;
+        if code == CKR_SAVED_STATE_INVALID {
+            let (host, bytes) = self.save_again(number, &saved)?;
+            let mut words = call.request.words.clone();
+            words.splice(1..3, [SCRATCH, bytes.len() as u64]);
+            let mut again =
+                Call::new(call.function, request_with(call.function, words, &bytes), call.session);
+            (again.host, again.names_session_object) = (Some(host), call.names_session_object);
+            code = self.call(&mut again, deliver)?;
+        }
+        if code == CKR_OK {
+            locked(&self.state).session(number)?.operations.restore(&saved.operations);
+        }
+        Ok(code)
+    }
+
+    /// Restores a state that the client no longer knows, at whichever host opens it.
+    fn restore_at_any_host(&self, call: &mut Call<'_>, deliver: Deliver<'_>) -> Result<CK_RV> {
+        let mut others = self.hosts.services().filter_map(|service| service.present()).map(host_of);
+        loop {
+            let code = self.call(call, deliver)?;
+            call.host = others.next().filter(|_| code == CKR_SAVED_STATE_INVALID && self.hosts.count() > 1);
+            if call.host.is_none() {
+                return Ok(code);
+            }
+        }
+    }
+
+    /// Replays saved operations in a session, and saves them there. Returns the host and the new state. The session keeps its own
+    /// operations.
+    fn save_again(&self, number: u64, saved: &SavedState) -> Result<(usize, Vec<u8>)> {
+        const LENGTH: u64 = 8;
+        let (function, room) = (Function::C_GetOperationState, STATE_ROOM.to_le_bytes());
+        let mut save = request(function, vec![0, SCRATCH, LENGTH], STATE_ROOM as usize);
+        save.memory.push(Given { address: LENGTH, length: room.len(), content: Some(&room) });
+        let (mut call, mut bytes) = (Call::new(function, save, Some(number)), Vec::new());
+        let own = locked(&self.state).session(number)?.replace_operations(saved.operations.clone());
+        let returned = self.call(&mut call, &mut |response| {
+            bytes = response.output_at(SCRATCH).unwrap_or_default().to_vec();
+            Ok(())
+        });
+        locked(&self.state).session(number)?.replace_operations(own);
+        match returned? {
+            CKR_OK => Ok((host_of(call.application), bytes)),
+            // The handle named a key when the state was saved.
+            CKR_KEY_HANDLE_INVALID => Err(Error::KeyChanged),
+            CKR_DEVICE_ERROR => Err(Error::SavedStateInvalid),
+            code => Err(Error::of(code)),
+        }
+    }
+}

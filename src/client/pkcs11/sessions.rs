@@ -1,0 +1,253 @@
+//! The program's sessions. The client owns them, so they survive a restart of the service. A host has a remote session for one
+//! from the first call that needs it (`recovery`).
+
+use crate::pkcs11::connection::{Missed, host_of};
+use crate::pkcs11::function::{Function, OperationSet};
+use crate::pkcs11::hosts::To;
+use crate::pkcs11::operations::Operations;
+use crate::pkcs11::recovery::request;
+use crate::pkcs11::slot::{Slot, State};
+use cryptoki_sys::*;
+use std::sync::{Arc, Mutex};
+use strongroom_base::error::{Error, Result};
+use strongroom_base::lock::locked;
+
+/// How many unused remote sessions are kept for each host.
+const MAX_SPARE: usize = 16;
+
+/// A session at a service.
+#[derive(Clone, Copy)]
+pub(crate) struct RemoteSession {
+    pub application: u64,
+    pub handle: u64,
+    /// Operations, or a search (CKF_FIND_OBJECTS), that the client has ended. They are cancelled ahead of the next one.
+    pub stale: CK_FLAGS,
+}
+
+pub(crate) struct Session {
+    /// The flags of C_OpenSession.
+    pub flags: CK_FLAGS,
+    /// At most one for each host.
+    pub remotes: Vec<RemoteSession>,
+    /// The host where its operations run.
+    pub host: usize,
+    /// The host that answered its last call.
+    pub last_host: usize,
+    pub operations: Operations,
+    /// The results of a search that the program has not fetched, the next one last.
+    pub found: Option<Vec<u64>>,
+    /// An older service may have session objects of this session that the client does not know.
+    pub has_unknown_objects: bool,
+    /// Each running call holds a reference. Calls of operations and searches also lock it, as they do in the process.
+    pub calls: Arc<Mutex<()>>,
+}
+
+/// What C_GetSessionInfo says of a session.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SessionInfo {
+    pub state: CK_STATE,
+    pub flags: CK_FLAGS,
+}
+
+impl Session {
+    fn new(flags: CK_FLAGS, remote: Option<RemoteSession>) -> Session {
+        let host = remote.map_or(0, |remote| host_of(remote.application));
+        Session {
+            flags,
+            remotes: remote.into_iter().collect(),
+            host,
+            last_host: host,
+            operations: Operations::default(),
+            found: None,
+            has_unknown_objects: false,
+            calls: Arc::default(),
+        }
+    }
+
+    /// The same session in a forked child.
+    pub fn for_child(&self) -> Session {
+        let (operations, found) = (self.operations.snapshot(), self.found.clone());
+        Session { operations, found, ..Session::new(self.flags, None) }
+    }
+
+    pub fn remote(&mut self, host: usize) -> Option<&mut RemoteSession> {
+        self.remotes.iter_mut().find(|remote| host_of(remote.application) == host)
+    }
+
+    /// Forgets the remote sessions whose applications have ended.
+    pub fn retain_remotes(&mut self, is_alive: impl Fn(u64) -> bool) {
+        self.remotes.retain(|remote| is_alive(remote.application));
+        if self.operations.at_host() != 0 && self.remote(self.host).is_none() {
+            self.operations.make_pending(!0);
+        }
+    }
+
+    /// From now on, the operations run at this host.
+    pub fn move_to(&mut self, host: usize) {
+        if host != self.host {
+            let left = self.operations.make_pending(!0);
+            self.cancel_at_host(left);
+            self.host = host;
+        }
+    }
+
+    /// Ends operations without a response from the host.
+    pub fn end_operations(&mut self, operations: OperationSet) {
+        let left = self.operations.end(operations);
+        self.cancel_at_host(left);
+    }
+
+    /// Replaces the operations by pending ones. Returns the earlier ones, now pending too.
+    pub fn replace_operations(&mut self, pending: Operations) -> Operations {
+        let left = self.operations.make_pending(!0);
+        self.cancel_at_host(left);
+        std::mem::replace(&mut self.operations, pending)
+    }
+
+    pub fn cancel_at_host(&mut self, operations: OperationSet) {
+        if operations != 0
+            && let Some(remote) = self.remote(self.host)
+        {
+            remote.stale |= operations;
+        }
+    }
+
+    /// Whether another session may take over its remote sessions, if it has no objects.
+    fn is_reusable(&self) -> bool {
+        let has_stale_operations = self.remotes.iter().any(|remote| remote.stale & !CKF_FIND_OBJECTS != 0);
+        let is_in_call = Arc::strong_count(&self.calls) > 1;
+        self.operations.at_host() == 0 && !has_stale_operations && !self.has_unknown_objects && !is_in_call
+    }
+}
+
+impl State {
+    pub(crate) fn session(&mut self, number: u64) -> Result<&mut Session> {
+        self.sessions.get_mut(&number).ok_or(Error::SessionHandleInvalid)
+    }
+
+    fn add_session(&mut self, number: u64, flags: CK_FLAGS, remote: Option<RemoteSession>) -> Result<()> {
+        if self.user_type() == Some(CKU_SO) && flags & CKF_RW_SESSION == 0 {
+            return Err(Error::SessionReadWriteSoExists);
+        }
+        self.sessions.insert(number, Session::new(flags, remote));
+        Ok(())
+    }
+}
+
+impl Slot {
+    /// C_OpenSession. The service is asked only about the first session with these flags.
+    ///
+    /// Once a service has answered, this succeeds without one, and the next call waits for it. libp11 opens a session in each
+    /// new worker, and hangs forever if that fails.
+    pub fn open_session(&self, number: u64, flags: CK_FLAGS) -> Result<()> {
+        {
+            let mut state = locked(&self.state);
+            if state.login.is_some() || state.sessions.values().any(|session| session.flags == flags) {
+                return state.add_session(number, flags, None);
+            }
+        }
+        // Held until the session is added, so that the end of the last one does not close its remote session.
+        let _recovery = locked(&self.recovery);
+        let mut failures = 0;
+        let remote = loop {
+            match self.open_remote(flags, self.hosts.preferred()) {
+                Ok(remote) => break Some(remote),
+                Err(Missed::Refused(error)) => return Err(error),
+                Err(_) if self.hosts.was_there() => break None,
+                Err(_) if failures + 1 < self.hosts.count() => failures += 1,
+                Err(Missed::Absent(error) | Missed::Cut(error)) => return Err(error),
+                Err(Missed::Ended) => return Err(Error::DeviceRemoved),
+            }
+        };
+        let added = locked(&self.state).add_session(number, flags, remote);
+        added.inspect_err(|_| remote.into_iter().for_each(|remote| self.close_remote(remote)))
+    }
+
+    /// C_CloseSession.
+    pub fn close_session(&self, number: u64) -> Result<()> {
+        let takes_keys_from_others = {
+            let state = &mut *locked(&self.state);
+            let is_last = state.sessions.len() == 1;
+            let has_objects = state.objects.has_of_session(number);
+            let session = state.session(number)?;
+            // What is deferred in this session itself need not be sent.
+            session.end_operations(!session.operations.at_host());
+            has_objects && !is_last
+        };
+        if takes_keys_from_others {
+            self.send_deferred();
+        }
+        let mut recovery = None;
+        let mut state = loop {
+            let mut state = locked(&self.state);
+            state.session(number)?;
+            if state.sessions.len() > 1 {
+                break state;
+            }
+            if recovery.is_some() {
+                self.end_all_sessions(state);
+                return Ok(());
+            }
+            drop(state);
+            recovery = Some(locked(&self.recovery));
+        };
+        let session = state.sessions.remove(&number).ok_or(Error::SessionHandleInvalid)?;
+        if state.objects.remove_of_session(number) || session.has_unknown_objects {
+            state.generation += 1;
+        } else if session.is_reusable() && state.spare.len() < MAX_SPARE * self.hosts.count() {
+            state.spare.extend(session.remotes.iter().map(|remote| (session.flags, *remote)));
+            return Ok(());
+        }
+        drop(state);
+        session.remotes.iter().for_each(|remote| self.close_remote(*remote));
+        // Another thread may have used one of its keys until now.
+        locked(&self.state).generation += 1;
+        Ok(())
+    }
+
+    /// Closes a session at a service. If that fails, its application has ended.
+    pub(crate) fn close_remote(&self, remote: RemoteSession) {
+        let close = request(Function::C_CloseSession, vec![remote.handle], 0);
+        let _ = self.ask(To::Application(remote.application), &close);
+    }
+
+    /// C_CloseAllSessions.
+    pub fn close_all_sessions(&self) {
+        let _recovery = locked(&self.recovery);
+        self.end_all_sessions(locked(&self.state));
+    }
+
+    /// Ends all sessions, and the login with them. The caller holds `recovery`, so that no remote session is opened meanwhile.
+    fn end_all_sessions(&self, mut state: std::sync::MutexGuard<'_, State>) {
+        state.clear_sessions();
+        drop(state);
+        let close = request(Function::C_CloseAllSessions, vec![self.config.theirs], 0);
+        for service in self.hosts.services() {
+            if let Some(application) = service.present() {
+                let _ = self.ask(To::Application(application), &close);
+            }
+            service.forget_login();
+        }
+    }
+
+    /// C_GetSessionInfo.
+    pub fn session_info(&self, number: u64) -> Result<SessionInfo> {
+        let flags = locked(&self.state).session(number)?.flags;
+        self.refresh_login(number);
+        let state = match (locked(&self.state).user_type(), flags & CKF_RW_SESSION != 0) {
+            (None, false) => CKS_RO_PUBLIC_SESSION,
+            (None, true) => CKS_RW_PUBLIC_SESSION,
+            (Some(CKU_SO), _) => CKS_RW_SO_FUNCTIONS,
+            (Some(_), false) => CKS_RO_USER_FUNCTIONS,
+            (Some(_), true) => CKS_RW_USER_FUNCTIONS,
+        };
+        Ok(SessionInfo { state, flags: flags & (CKF_SERIAL_SESSION | CKF_RW_SESSION) })
+    }
+
+    /// How many sessions the program has, and how many of them may write.
+    pub fn session_counts(&self) -> (usize, usize) {
+        let state = locked(&self.state);
+        let can_write = state.sessions.values().filter(|session| session.flags & CKF_RW_SESSION != 0);
+        (state.sessions.len(), can_write.count())
+    }
+}

@@ -1,0 +1,339 @@
+//! A slot whose token is at a service: the program's state there, and the retry loop around each call.
+//!
+//! Programs do not recover from the loss of a service, so they must not notice it. The client owns their sessions, login, session
+//! objects and operations, and a host has only what the client can rebuild (`recovery`).
+
+use crate::pkcs11::changes::Changes;
+use crate::pkcs11::connection::Missed;
+use crate::pkcs11::function::{Class, Function, Retry, Step};
+use crate::pkcs11::hosts::{Hosts, Machine};
+use crate::pkcs11::login::Login;
+use crate::pkcs11::numbers::Numbers;
+use crate::pkcs11::objects::SessionObjects;
+use crate::pkcs11::operations::InitArguments;
+use crate::pkcs11::recovery::{Application, request};
+use crate::pkcs11::response::Response;
+use crate::pkcs11::saved::SavedState;
+use crate::pkcs11::sessions::{RemoteSession, Session};
+use crate::pkcs11::tries::Tries;
+use crate::protocol::{Request, Writer};
+use cryptoki_sys::*;
+use std::collections::{HashMap, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard};
+use strongroom_base::RoomFor;
+use strongroom_base::error::{Error, Result};
+use strongroom_base::lock::locked;
+use strongroom_model::config::{MOST_HOSTS, RemoteSlot};
+
+/// Locks are taken in this order: a session's `calls`, `login_change`, `recovery`, `state`.
+pub struct Slot {
+    pub config: RemoteSlot,
+    pub(crate) room_for: RoomFor,
+    pub(crate) hosts: Hosts,
+    /// Never held during a round trip.
+    pub(crate) state: Mutex<State>,
+    /// Held while a host is brought up to date, so that one thread does it for all.
+    pub(crate) recovery: Mutex<()>,
+    /// Held during a login, a logout or a PIN change, which could otherwise succeed at two hosts at once.
+    pub(crate) login_change: Mutex<()>,
+    numbers: Numbers,
+}
+
+#[derive(Default)]
+pub struct State {
+    pub(crate) sessions: HashMap<u64, Session>,
+    /// Remote sessions of closed sessions. The next session with the same flags takes one.
+    pub(crate) spare: Vec<(CK_FLAGS, RemoteSession)>,
+    pub(crate) applications: [Option<Application>; MOST_HOSTS],
+    pub(crate) login: Option<Login>,
+    /// How many logins the program has had.
+    pub(crate) logins: u64,
+    /// The login ended, and the program has not logged in or out since. Without it, a key that is there looks destroyed.
+    pub(crate) has_lost_login: bool,
+    pub(crate) objects: SessionObjects,
+    /// A host is of an older release, so session objects cannot be restored everywhere.
+    pub(crate) objects_are_pinned: bool,
+    /// The host that gets the calls with session objects (`routing`). `None` until there is such a call.
+    pub(crate) home: Option<usize>,
+    /// Rises after each of the program's calls that may have changed what a key is allowed to do.
+    pub(crate) generation: u64,
+    pub(crate) changes: Changes,
+    /// The latest results of C_GetOperationState, the newest last.
+    pub(crate) saved: VecDeque<Arc<SavedState>>,
+    /// Whether there was a service when the program first looked for one.
+    began_with_service: Option<bool>,
+}
+
+/// Copies the output of a response to where the caller wants it.
+pub type Deliver<'a> = &'a mut dyn FnMut(&Response<'_>) -> Result<()>;
+
+/// A call of a C function, and what the client knows about it.
+pub struct Call<'a> {
+    pub(crate) function: Function,
+    /// Its first argument is filled in for each attempt: the slot's number at the service, or the remote session.
+    pub(crate) request: Request<'a>,
+    /// The program's handle of the session, if the call is for one.
+    pub(crate) session: Option<u64>,
+    pub(crate) affects_operations: bool,
+    /// The arguments of an Init call, if they can be compared with those of the next one.
+    pub init: Option<InitArguments>,
+    /// One of its arguments is a session object.
+    pub names_session_object: bool,
+    /// The error that its arguments cause, whatever the state of its session.
+    pub argument_error: Option<Error>,
+    /// The host that should get the next attempt.
+    pub(crate) host: Option<usize>,
+    /// The machines that may have executed it without an answer.
+    pub(crate) interrupted: Vec<Machine>,
+    /// The application that answered it.
+    pub(crate) application: u64,
+    /// A request for the same session that is sent behind it, in the same round trip.
+    pub(crate) follow_up: Option<Request<'static>>,
+    pub(crate) follow_up_response: Vec<u8>,
+}
+
+impl<'a> Call<'a> {
+    pub fn new(function: Function, request: Request<'a>, session: Option<u64>) -> Call<'a> {
+        Call {
+            function,
+            affects_operations: function.affects_operations(&request.words),
+            request: Request { wants_trailer: true, ..request },
+            session,
+            init: None,
+            names_session_object: false,
+            argument_error: None,
+            host: None,
+            interrupted: Vec::new(),
+            application: 0,
+            follow_up: None,
+            follow_up_response: Vec::new(),
+        }
+    }
+
+    /// Whether the call uses the state of its session at the host, and so excludes other such calls.
+    pub(crate) fn is_exclusive(&self) -> bool {
+        self.affects_operations || self.function == Function::C_FindObjectsInit
+    }
+
+    pub(crate) fn retry(&self) -> Retry {
+        match self.function.retry() {
+            // The operation that waits for this PIN is at one host.
+            Retry::OnceElsewhere if self.affects_operations => Retry::Never,
+            retry => retry,
+        }
+    }
+}
+
+impl State {
+    /// Forgets all sessions, and the login and the session objects with them.
+    pub(crate) fn clear_sessions(&mut self) {
+        let State { logins, generation, changes, saved, began_with_service, .. } = std::mem::take(self);
+        *self = State {
+            logins,
+            generation: generation + 1,
+            changes,
+            saved,
+            began_with_service,
+            ..State::default()
+        };
+    }
+}
+
+impl Slot {
+    pub fn new(config: RemoteSlot, room_for: RoomFor) -> Slot {
+        let hosts = Hosts::new(config.clone(), room_for);
+        let (state, recovery, login_change) = Default::default();
+        Slot { config, room_for, hosts, state, recovery, login_change, numbers: Numbers::default() }
+    }
+
+    /// What a forked child has of its parent's slot: everything but the connections and what the hosts have.
+    pub fn for_child(&self) -> Slot {
+        let parent = locked(&self.state);
+        let sessions = parent.sessions.iter().map(|(number, session)| (*number, session.for_child()));
+        let state = State {
+            sessions: sessions.collect(),
+            login: parent.login.clone(),
+            logins: parent.logins,
+            has_lost_login: parent.has_lost_login,
+            objects: parent.objects.for_child(),
+            changes: parent.changes.for_child(),
+            saved: parent.saved.iter().map(|saved| Arc::new(saved.for_child())).collect(),
+            began_with_service: parent.began_with_service,
+            ..State::default()
+        };
+        Slot {
+            config: self.config.clone(),
+            room_for: self.room_for,
+            hosts: self.hosts.for_child(),
+            state: Mutex::new(state),
+            recovery: Mutex::default(),
+            login_change: Mutex::default(),
+            numbers: self.numbers.for_child(),
+        }
+    }
+
+    /// Held during a fork, so that the child finds the sessions complete and unlocked.
+    pub fn fork_guard(&self) -> MutexGuard<'_, State> {
+        locked(&self.state)
+    }
+
+    /// Whether the token is present. It stays so while its service is restarted.
+    pub fn is_present(&self) -> bool {
+        let is_present = self.hosts.is_present();
+        locked(&self.state).began_with_service.get_or_insert(is_present);
+        is_present
+    }
+
+    /// Whether programs should look for the token again: it was not there when this one began. NSS and Java look again only if
+    /// a token can be removed, and forget their keys when it was.
+    pub fn is_removable(&self) -> bool {
+        locked(&self.state).began_with_service == Some(false)
+    }
+
+    /// Ends the applications, with their sessions and logins. Does not wait for the service.
+    pub fn forget(&self) {
+        let mut last = Writer::default();
+        request(Function::C_CloseAllSessions, vec![self.config.theirs], 0).write(&mut last);
+        self.hosts.services().for_each(|service| service.forget(last.written()));
+        self.wipe();
+    }
+
+    /// Forgets the sessions and the login in this process.
+    pub fn wipe(&self) {
+        *locked(&self.state) = State::default();
+    }
+
+    /// Makes a call of a C function, and returns its return value.
+    pub fn execute(&self, call: &mut Call<'_>, deliver: Deliver<'_>) -> Result<CK_RV> {
+        let calls = match call.session {
+            Some(number) => Some(Arc::clone(&locked(&self.state).session(number)?.calls)),
+            None => None,
+        };
+        if matches!(
+            call.function,
+            Function::C_DestroyObject | Function::C_SetAttributeValue | Function::C_GetSessionValidationFlags
+        ) {
+            self.send_deferred();
+        }
+        let _exclusive = calls.as_deref().filter(|_| call.is_exclusive()).map(locked);
+        match call.function {
+            Function::C_Login | Function::C_LoginUser => self.log_in(call, deliver),
+            Function::C_Logout => self.log_out(),
+            Function::C_SetPIN | Function::C_InitPIN => self.change_pin(call, deliver),
+            Function::C_FindObjectsInit => self.search(call, deliver),
+            Function::C_GetOperationState => self.save_state(call, deliver),
+            Function::C_SetOperationState => self.restore_state(call, deliver),
+            // The service may not have heard of them.
+            Function::C_InitToken if self.session_counts().0 > 0 => {
+                Err(call.argument_error.unwrap_or(Error::SessionExists))
+            }
+            _ if self.defer(call)? => Ok(CKR_OK),
+            _ => self.call(call, deliver),
+        }
+    }
+
+    /// Keeps a call for its operation's next round trip, if the service is certain to accept it. Returns whether it did.
+    fn defer(&self, call: &Call<'_>) -> Result<bool> {
+        let (Some(number), Class::Operation(_, Step::Init | Step::Absorb)) =
+            (call.session, call.function.class())
+        else {
+            return Ok(false);
+        };
+        let mut state = locked(&self.state);
+        let generation = state.generation;
+        let operations = &mut state.session(number)?.operations;
+        let Some(kind) = operations.deferrable(call, generation) else { return Ok(false) };
+        let mut message = Writer::default();
+        message.reserve(call.request.content(), self.room_for)?;
+        call.request.write(&mut message);
+        operations.defer(kind, message.written());
+        operations.uses_session_objects |= call.names_session_object;
+        Ok(true)
+    }
+
+    /// Sends the deferred calls of all sessions, while the keys that they name are still as the service accepted them.
+    pub(crate) fn send_deferred(&self) {
+        let waiting: Vec<_> = {
+            let state = locked(&self.state);
+            let waiting = state.sessions.iter().filter(|(_, session)| session.operations.has_deferred());
+            waiting.map(|(number, session)| (*number, Arc::clone(&session.calls))).collect()
+        };
+        for (number, calls) in waiting {
+            // A session that is in a call sends them itself.
+            let Ok(_exclusive) = calls.try_lock() else { continue };
+            let cancel_nothing = request(Function::C_SessionCancel, vec![0, 0], 0);
+            // After an error they stay deferred.
+            let _ = self
+                .call(&mut Call::new(Function::C_SessionCancel, cancel_nothing, Some(number)), &mut |_| {
+                    Ok(())
+                });
+        }
+    }
+
+    /// Sends a call until a host answers, as far as [`Call::retry`] allows.
+    pub(crate) fn call(&self, call: &mut Call<'_>, deliver: Deliver<'_>) -> Result<CK_RV> {
+        let returned = self.call_with_retries(call, deliver);
+        if call.function.may_invalidate_keys() && !call.affects_operations {
+            locked(&self.state).generation += 1;
+        }
+        // As any error, one of the client ends the operation, so that the program can start another.
+        if let (Err(_), Some(number), Class::Operation(kinds, step)) =
+            (returned, call.session, call.function.class())
+            && step != Step::Init
+        {
+            locked(&self.state).session(number)?.end_operations(kinds);
+        }
+        returned
+    }
+
+    fn call_with_retries(&self, call: &mut Call<'_>, deliver: Deliver<'_>) -> Result<CK_RV> {
+        if call.function.class() == Class::Create {
+            call.request.number = self.numbers.next();
+        }
+        // The hosts that take no changes.
+        let mut read_only = Vec::new();
+        let mut tries = Tries::new(&self.hosts);
+        loop {
+            let route = self.route(call)?;
+            let attempted = self.attempt(call, route, deliver);
+            call.host = None;
+            let error = match attempted {
+                Ok(CKR_OBJECT_HANDLE_INVALID)
+                    if call.retry() == Retry::UnlessGone && !call.interrupted.is_empty() =>
+                {
+                    return Ok(CKR_OK);
+                }
+                Ok(CKR_TOKEN_WRITE_PROTECTED) => {
+                    read_only.push(route.host);
+                    call.host = self.detour(call, &read_only);
+                    if call.host.is_some() {
+                        continue;
+                    }
+                    return Ok(CKR_TOKEN_WRITE_PROTECTED);
+                }
+                Ok(code) => return Ok(code),
+                Err(Missed::Refused(error)) => return Err(error),
+                Err(Missed::Ended) => Error::DeviceRemoved,
+                Err(Missed::Absent(error)) => error,
+                Err(Missed::Cut(error)) => {
+                    let may_retry = match call.retry() {
+                        Retry::Never => false,
+                        Retry::OnceElsewhere => {
+                            call.interrupted.len() == 1 && self.hosts.has_other(route.host)
+                        }
+                        Retry::Always | Retry::WithSameKey | Retry::UnlessGone => true,
+                    };
+                    if !may_retry {
+                        let name = call.function.name();
+                        return Err(Error::DeviceError
+                            .because(format_args!("{name} may have been executed: {error}")));
+                    }
+                    error
+                }
+            };
+            if !tries.wait() {
+                return Err(if call.session.is_some() { Error::DeviceRemoved } else { error });
+            }
+        }
+    }
+}

@@ -1,0 +1,36 @@
+//! Connections to a service, whichever protocol they carry.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `resolver`, `dial`, `socket`, `stream` | name resolution, connecting, and the connected stream |
+//! | `tls`, `identity`, `enrolment` | mutual TLS with pinned keys |
+//! | `alive`, `waiting`, `polling` | health probes and timeouts |
+//! | `incoming` | buffers received messages |
+
+pub mod alive;
+pub(crate) mod dial;
+pub mod enrolment;
+pub mod identity;
+pub mod incoming;
+pub(crate) mod polling;
+pub mod resolver;
+pub mod stream;
+pub mod tls;
+#[cfg(unix)]
+mod unix {
+    pub mod socket;
+    pub mod waiting;
+}
+#[cfg(windows)]
+mod windows {
+    pub mod socket;
+    pub mod waiting;
+}
+
+#[cfg(unix)]
+use unix as platform;
+#[cfg(windows)]
+use windows as platform;
+
+pub use platform::socket;
+pub(crate) use platform::waiting;

@@ -1,0 +1,212 @@
+//! Caches the addresses of host names for the whole process, across fork and C_Initialize.
+//!
+//! A daemon in a chroot has no resolver, and a lookup blocks for seconds while DNS is down. So connections and health probes use
+//! the cached addresses, and a name is looked up again only after they have failed. A stale address is safe, because hosts are
+//! authenticated by their pinned keys.
+
+use std::io::{Error, ErrorKind, Result};
+use std::net::{SocketAddr, ToSocketAddrs};
+use std::sync::{Mutex, MutexGuard, OnceLock};
+use std::time::{Duration, Instant};
+use strongroom_base::lock::locked;
+
+/// A lookup that takes longer to fail suggests that DNS is down.
+#[cfg(unix)]
+const SLOW_LOOKUP: Duration = Duration::from_millis(500);
+
+/// Never held during a lookup. A fork holds it (`fork::guard`).
+static CACHE: Mutex<Vec<Name>> = Mutex::new(Vec::new());
+
+/// Runs a lookup with a shorter timeout than the system's.
+pub type WithShortTimeout = fn(&mut dyn FnMut());
+
+static WITH_SHORT_TIMEOUT: OnceLock<WithShortTimeout> = OnceLock::new();
+
+/// Installs the way to shorten a lookup, which needs unsafe code. Without it, all lookups have the system's timeout.
+pub fn set_short_timeout(wrapper: WithShortTimeout) {
+    let _ = WITH_SHORT_TIMEOUT.set(wrapper);
+}
+
+/// How much a call depends on a lookup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Need {
+    /// No other host can serve the call.
+    Urgent,
+    /// Another host can.
+    #[cfg_attr(windows, allow(dead_code))]
+    Optional,
+}
+
+impl Need {
+    /// The least time between a lookup that took `cost` and the next one.
+    fn interval(self, cost: Duration) -> Duration {
+        match self {
+            Need::Urgent => (cost * 30).clamp(Duration::from_secs(1), Duration::from_secs(30)),
+            Need::Optional => (cost * 600).clamp(Duration::from_secs(10), Duration::from_secs(600)),
+        }
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct Name {
+    /// `HOST:PORT`.
+    host: String,
+    /// In the order in which to try them.
+    addresses: Vec<SocketAddr>,
+    /// When the last lookup ended, and how long it took.
+    last_lookup: Option<(Instant, Duration)>,
+    /// Why it failed.
+    error: Option<String>,
+    /// [`prefetch`] has tried this name, or skipped it because DNS was down.
+    #[cfg(unix)]
+    is_prefetched: bool,
+}
+
+impl Name {
+    fn is_due(&self, need: Need) -> bool {
+        self.host.parse::<SocketAddr>().is_err()
+            && self.last_lookup.is_none_or(|(ended, cost)| ended.elapsed() >= need.interval(cost))
+    }
+
+    /// Takes the result of a lookup. New addresses come first, since the old ones have failed. Returns whether there are any.
+    fn update(&mut self, found: Result<Vec<SocketAddr>>) -> bool {
+        self.error = found.as_ref().err().map(Error::to_string);
+        let Some(found) = found.ok().filter(|found| !found.is_empty()) else { return false };
+        let new = interleaved(found.iter().copied().filter(|address| !self.addresses.contains(address)));
+        self.addresses.retain(|address| found.contains(address));
+        self.addresses.splice(..0, new.iter().copied());
+        !new.is_empty()
+    }
+}
+
+/// Alternates between IPv6 and IPv4, starting with the family that the system prefers (RFC 8305 §4). Drops duplicates.
+fn interleaved(addresses: impl Iterator<Item = SocketAddr>) -> Vec<SocketAddr> {
+    let mut ranked: Vec<(usize, SocketAddr)> = Vec::new();
+    for address in addresses {
+        if ranked.iter().all(|(_, other)| *other != address) {
+            let rank = ranked.iter().filter(|(_, other)| other.is_ipv4() == address.is_ipv4()).count();
+            ranked.push((rank, address));
+        }
+    }
+    ranked.sort_by_key(|(rank, _)| *rank);
+    ranked.into_iter().map(|(_, address)| address).collect()
+}
+
+pub(crate) fn lock() -> MutexGuard<'static, Vec<Name>> {
+    locked(&CACHE)
+}
+
+fn with_name<T>(host: &str, work: impl FnOnce(&mut Name) -> T) -> T {
+    let mut cache = lock();
+    let index = cache.iter().position(|name| name.host == host).unwrap_or_else(|| {
+        let addresses = host.parse().into_iter().collect();
+        cache.push(Name { host: host.to_owned(), addresses, ..Name::default() });
+        cache.len() - 1
+    });
+    work(&mut cache[index])
+}
+
+fn look_up(host: &str, is_short: bool) -> Result<Vec<SocketAddr>> {
+    let mut found = Ok(Vec::new());
+    let mut lookup = || found = host.to_socket_addrs().map(Iterator::collect);
+    match WITH_SHORT_TIMEOUT.get().filter(|_| is_short) {
+        Some(with_short_timeout) => with_short_timeout(&mut lookup),
+        None => lookup(),
+    }
+    found
+}
+
+/// Resolves these names once in a process, before it can chroot. Stops when a lookup fails slowly.
+#[cfg(unix)]
+pub(crate) fn prefetch<'a>(hosts: impl Iterator<Item = &'a str>) {
+    let mut is_dns_down = false;
+    for host in hosts {
+        let is_new = |name: &mut Name| !std::mem::replace(&mut name.is_prefetched, true);
+        if with_name(host, |name| is_new(name) && name.addresses.is_empty()) && !is_dns_down {
+            let begun = Instant::now();
+            let found = look_up(host, true);
+            is_dns_down = found.is_err() && begun.elapsed() >= SLOW_LOOKUP;
+            // A failure does not count as a lookup: the first call may still wait for the system's timeout.
+            if found.is_ok() {
+                with_name(host, |name| {
+                    name.last_lookup = Some((Instant::now(), begun.elapsed()));
+                    name.update(found)
+                });
+            }
+        }
+    }
+}
+
+/// The cached addresses of `HOST:PORT`, the most promising first. Never resolves.
+pub(crate) fn cached(host: &str) -> Vec<SocketAddr> {
+    with_name(host, |name| name.addresses.clone())
+}
+
+/// The cached addresses, or else the result of a lookup. A failed lookup is not repeated at once.
+pub(crate) fn addresses(host: &str, need: Need) -> Result<Vec<SocketAddr>> {
+    if with_name(host, |name| name.addresses.is_empty() && name.is_due(Need::Urgent)) {
+        resolve(host, need == Need::Optional);
+    }
+    with_name(host, |name| match name.addresses.is_empty() {
+        true => {
+            Err(Error::new(ErrorKind::NotFound, name.error.as_deref().unwrap_or("its name has no address")))
+        }
+        false => Ok(name.addresses.clone()),
+    })
+}
+
+/// Whether [`refresh`] would look the name up now.
+pub(crate) fn is_due(host: &str, need: Need) -> bool {
+    with_name(host, |name| name.is_due(need))
+}
+
+/// Looks up a name whose cached addresses have failed, unless that was done recently. Returns whether it has new addresses.
+pub(crate) fn refresh(host: &str, need: Need) -> bool {
+    let claim = |name: &mut Name| {
+        let is_due = name.is_due(need);
+        // Other threads go on with the cached addresses meanwhile.
+        if is_due && !name.addresses.is_empty() {
+            name.last_lookup = Some((Instant::now(), Duration::from_secs(1)));
+        }
+        is_due
+    };
+    with_name(host, claim) && resolve(host, true)
+}
+
+fn resolve(host: &str, is_short: bool) -> bool {
+    let begun = Instant::now();
+    let found = look_up(host, is_short);
+    with_name(host, |name| {
+        name.last_lookup = Some((Instant::now(), begun.elapsed()));
+        name.update(found)
+    })
+}
+
+/// This address has answered, so it is tried first from now on.
+pub(crate) fn promote(host: &str, address: SocketAddr) {
+    with_name(host, |name| name.addresses.sort_by_key(|other| *other != address));
+}
+
+/// This address has failed, so it is tried last from now on.
+pub(crate) fn demote(host: &str, address: SocketAddr) {
+    with_name(host, |name| name.addresses.sort_by_key(|other| *other == address));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn list(text: &str) -> Vec<SocketAddr> {
+        text.split(' ').map(|address| address.parse().unwrap()).collect()
+    }
+
+    #[test]
+    fn a_lookup_adds_new_addresses_in_front_and_a_failed_one_changes_nothing() {
+        let mut name = Name::default();
+        assert!(name.update(Ok(list("[::1]:1 [::1]:2 [::1]:1 127.0.0.1:3"))));
+        assert_eq!(name.addresses, list("[::1]:1 127.0.0.1:3 [::1]:2"));
+        assert!(!name.update(Err(ErrorKind::TimedOut.into())) && !name.update(Ok(Vec::new())));
+        assert!(name.update(Ok(list("[::1]:2 127.0.0.1:3 127.0.0.1:4"))));
+        assert_eq!(name.addresses, list("127.0.0.1:4 127.0.0.1:3 [::1]:2"));
+    }
+}

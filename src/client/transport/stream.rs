@@ -1,0 +1,240 @@
+//! A connection between a client and a service, at either end: a Unix socket, or TLS over TCP.
+
+use crate::transport::alive::Watch;
+use crate::transport::polling::is_ready;
+use crate::transport::tls::failure;
+use crate::transport::waiting::Patience;
+use rustix::event::PollFlags;
+use rustix::net::{SendFlags, send};
+use rustls::{ClientConnection, Connection, ServerConnection};
+pub use socket2::Socket;
+use socket2::TcpKeepalive;
+use std::io::{Error, ErrorKind, Read, Result, Write};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// An idle connection shows a sign of life this often, so that no firewall forgets it.
+const KEEPALIVE: Duration = Duration::from_secs(15);
+/// A connection ends when the other machine has acknowledged nothing for so long.
+const UNACKNOWLEDGED: Duration = Duration::from_secs(20);
+
+/// SIGPIPE would end most programs.
+pub(crate) const QUIETLY: SendFlags = cfg_select! { unix => SendFlags::NOSIGNAL, _ => SendFlags::empty() };
+
+pub struct Stream {
+    wire: Wire,
+    tls: Option<Box<Connection>>,
+}
+
+/// The socket below TLS.
+struct Wire {
+    socket: Arc<Socket>,
+    patience: Patience,
+    /// What decides whether to wait on, when the socket's timeout is over. `None`: the wait ends.
+    watch: Option<Watch>,
+    /// From then on, nothing is read.
+    deadline: Option<Instant>,
+    /// When the service was last heard from, if `watch` has given up on it.
+    #[cfg_attr(windows, allow(dead_code))]
+    silent_since: Option<Instant>,
+}
+
+impl Wire {
+    /// Runs one read or write, which needs the socket to be ready for `events`.
+    ///
+    /// Normally that is a single blocking system call, limited by the socket's timeout. A signal would restart this timeout, so
+    /// after a signal, and when there is a deadline, the wait goes by the clock.
+    fn patiently(
+        &mut self,
+        events: PollFlags,
+        mut step: impl FnMut(&mut Wire) -> Result<usize>,
+    ) -> Result<usize> {
+        let mut must_poll = self.deadline.is_some();
+        let mut since = self.watch.as_ref().map(|_| Instant::now());
+        loop {
+            if self.deadline.is_some_and(|deadline| Instant::now() > deadline) {
+                return Err(Error::new(ErrorKind::TimedOut, "it takes too long"));
+            }
+            let result = match must_poll && !is_ready(&self.socket, events, self.end_of_wait(since))? {
+                true => Err(ErrorKind::WouldBlock.into()),
+                false => step(self),
+            };
+            match (result, &self.watch) {
+                (Err(error), _) if error.kind() == ErrorKind::Interrupted => must_poll = true,
+                (Err(error), Some(watch)) if is_silence(&error) => {
+                    // This connection may work although the probe's new one does not.
+                    if let Err(error) = watch.ask(self.deadline)
+                        && !is_ready(&self.socket, events, Some(Instant::now()))?
+                    {
+                        self.silent_since = since;
+                        return Err(error);
+                    }
+                    since = Some(Instant::now());
+                }
+                (Err(error), None) if is_silence(&error) => {
+                    return Err(crate::transport::alive::named(error));
+                }
+                (done, _) => return done,
+            }
+        }
+    }
+
+    /// When a wait that began at `since` ends, for a health probe or for good.
+    fn end_of_wait(&self, since: Option<Instant>) -> Option<Instant> {
+        let probe = since.zip(self.watch.as_ref()).map(|(since, watch)| since + watch.silence());
+        probe.into_iter().chain(self.deadline).min()
+    }
+}
+
+/// Whether a socket's timeout is over.
+fn is_silence(error: &Error) -> bool {
+    error.kind() == ErrorKind::WouldBlock
+}
+
+impl Read for Wire {
+    fn read(&mut self, to: &mut [u8]) -> Result<usize> {
+        self.patiently(PollFlags::IN, |wire| wire.patience.read(&wire.socket, to))
+    }
+}
+
+impl Write for Wire {
+    fn write(&mut self, bytes: &[u8]) -> Result<usize> {
+        self.patiently(PollFlags::OUT, |wire| Ok(send(&*wire.socket, bytes, QUIETLY)?))
+    }
+
+    fn flush(&mut self) -> Result<()> {
+        Ok(())
+    }
+}
+
+impl Stream {
+    /// A stream without TLS.
+    pub fn plain(socket: impl Into<Socket>) -> Stream {
+        let (socket, patience) = (Arc::new(socket.into()), Patience::default());
+        Stream { wire: Wire { socket, patience, watch: None, deadline: None, silent_since: None }, tls: None }
+    }
+
+    /// Others may shut the socket down, or ask whether it is open.
+    pub fn socket(&self) -> &Arc<Socket> {
+        &self.wire.socket
+    }
+
+    /// From now on, a wait lasts for as long as the service shows a sign of life.
+    pub(crate) fn watch(&mut self, watch: Watch) -> Result<()> {
+        self.time_out_after(Some(watch.silence()))?;
+        self.wire.watch = Some(watch);
+        Ok(())
+    }
+
+    /// The address at the other end of a client's TCP connection.
+    pub(crate) fn peer(&self) -> Option<std::net::SocketAddr> {
+        self.wire.watch.as_ref()?.peer()
+    }
+
+    /// When the service was last heard from, if a read or write failed because it hangs.
+    #[cfg(unix)]
+    pub(crate) fn silent_since(&self) -> Option<Instant> {
+        self.wire.silent_since
+    }
+
+    /// Sets how long the service has for a sign of life.
+    pub(crate) fn allow(&mut self, answer: Duration) {
+        if let Some(watch) = &mut self.wire.watch {
+            watch.answer = answer;
+        }
+    }
+
+    /// All that is read and written until the next call of this may take so long together. `None`: as long as it needs.
+    pub fn limit(&mut self, time: Option<Duration>) -> Result<()> {
+        self.limit_to(time.map(|time| Instant::now() + time))
+    }
+
+    /// As [`Stream::limit`], with a deadline.
+    pub(crate) fn limit_to(&mut self, deadline: Option<Instant>) -> Result<()> {
+        self.wire.deadline = deadline;
+        // To a socket, a timeout of zero means none.
+        let time =
+            deadline.map(|at| at.saturating_duration_since(Instant::now()).max(Duration::from_millis(1)));
+        if self.wire.watch.is_none() { self.time_out_after(time) } else { Ok(()) }
+    }
+
+    fn time_out_after(&self, time: Option<Duration>) -> Result<()> {
+        self.socket().set_read_timeout(time)?;
+        // A write of Windows that timed out cannot go on.
+        self.socket().set_write_timeout(if cfg!(windows) { Some(UNACKNOWLEDGED) } else { time })
+    }
+
+    /// The client's half of the TLS handshake.
+    pub(crate) fn connect_tls(&mut self, tls: ClientConnection) -> Result<()> {
+        self.shake_hands(tls.into()).map_err(|error| {
+            match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+                Some(of_tls) => failure(of_tls),
+                None => error,
+            }
+        })
+    }
+
+    /// The service's end of a connection whose TLS handshake is over. The socket blocks from now on.
+    pub fn accepted(socket: impl Into<Socket>, tls: ServerConnection) -> Result<Stream> {
+        let stream = Stream { tls: Some(Box::new(tls.into())), ..Stream::plain(socket) };
+        stream.socket().set_nonblocking(false)?;
+        stream.set_tcp_options()?;
+        Ok(stream)
+    }
+
+    fn set_tcp_options(&self) -> Result<()> {
+        let socket = self.socket();
+        socket.set_tcp_nodelay(true)?;
+        #[cfg(unix)]
+        socket.set_tcp_user_timeout(Some(UNACKNOWLEDGED))?;
+        socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE / 3))
+    }
+
+    fn shake_hands(&mut self, mut tls: Connection) -> Result<()> {
+        self.set_tcp_options()?;
+        while tls.is_handshaking() || tls.wants_write() {
+            tls.complete_io(&mut self.wire)?;
+        }
+        self.tls = Some(Box::new(tls));
+        Ok(())
+    }
+
+    /// The certificate whose key the other end proved.
+    pub fn certificate(&self) -> Option<&[u8]> {
+        self.tls.as_ref()?.peer_certificates()?.first().map(|certificate| &certificate[..])
+    }
+}
+
+impl Read for Stream {
+    fn read(&mut self, to: &mut [u8]) -> Result<usize> {
+        let Some(tls) = &mut self.tls else { return self.wire.read(to) };
+        loop {
+            if tls.wants_read() {
+                // Each message says how long it is, so TLS need not mark the end.
+                if tls.read_tls(&mut self.wire)? == 0 {
+                    return Ok(0);
+                }
+                tls.process_new_packets().map_err(|error| failure(&error))?;
+            }
+            match tls.reader().read(to) {
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {}
+                done => return done,
+            }
+        }
+    }
+}
+
+impl Write for Stream {
+    fn write(&mut self, bytes: &[u8]) -> Result<usize> {
+        let Some(tls) = &mut self.tls else { return self.wire.write(bytes) };
+        let length = tls.writer().write(bytes)?;
+        while tls.wants_write() {
+            tls.write_tls(&mut self.wire)?;
+        }
+        Ok(length)
+    }
+
+    fn flush(&mut self) -> Result<()> {
+        Ok(())
+    }
+}

@@ -1,0 +1,166 @@
+//! What both ends of a TLS connection agree on, and how a client knows its hosts.
+//!
+//! Both ends have Ed25519 keys and speak TLS 1.3 without resumption. No authority stands between them: a client has the
+//! public keys of the token's hosts, and the token has the certificate of each client. An authority's key would have to be on
+//! every host, and a removed host would keep it.
+
+use crate::transport::identity::Identity;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::crypto::{CryptoProvider, ring};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::ParsedCertificate;
+use rustls::sign::SingleCertAndKey;
+use rustls::{
+    AlertDescription, CertificateError, ClientConfig, ClientConnection, DigitallySignedStruct, Error,
+    SignatureScheme,
+};
+use std::io::{self, ErrorKind};
+use std::sync::Arc;
+
+/// An Ed25519 public key.
+pub type PublicKey = [u8; 32];
+
+/// What stands before such a key in its SubjectPublicKeyInfo (RFC 8410 §4).
+const BEFORE_KEY: [u8; 12] = [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00];
+
+pub fn key_info(key: &PublicKey) -> Vec<u8> {
+    [&BEFORE_KEY[..], key].concat()
+}
+
+pub(crate) fn key_in(info: &[u8]) -> Option<PublicKey> {
+    info.strip_prefix(&BEFORE_KEY)?.try_into().ok()
+}
+
+/// The name that a client asks for in the handshake. Each token of a service has its own key and clients.
+fn name_of_slot(slot: u64) -> String {
+    format!("slot-{slot}")
+}
+
+/// The slot that a client asks for.
+pub fn slot_named(name: &str) -> Option<u64> {
+    name.strip_prefix("slot-")?.parse().ok()
+}
+
+pub fn provider() -> Arc<CryptoProvider> {
+    let cipher_suites = vec![ring::cipher_suite::TLS13_AES_256_GCM_SHA384];
+    Arc::new(CryptoProvider { cipher_suites, ..ring::default_provider() })
+}
+
+pub const SCHEME: SignatureScheme = SignatureScheme::ED25519;
+
+/// Checks that the other end has the key of its certificate.
+pub fn verify(
+    message: &[u8],
+    certificate: &CertificateDer<'_>,
+    signature: &DigitallySignedStruct,
+) -> Result<HandshakeSignatureValid, Error> {
+    let algorithms = ring::default_provider().signature_verification_algorithms;
+    rustls::crypto::verify_tls13_signature(message, certificate, signature, &algorithms)
+}
+
+/// A connection to one of these hosts. Without an identity, it is good for an enrolment only.
+pub(crate) fn client(
+    hosts: &[PublicKey],
+    identity: Option<&Identity>,
+    slot: u64,
+) -> io::Result<ClientConnection> {
+    let builder = ClientConfig::builder_with_provider(provider());
+    let builder = builder.with_protocol_versions(&[&rustls::version::TLS13]).map_err(io::Error::other)?;
+    let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(KnownHosts(hosts.to_vec())));
+    let mut config = match identity {
+        Some(identity) => {
+            builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity.certified_key()?)))
+        }
+        None => builder.with_no_client_auth(),
+    };
+    config.resumption = rustls::client::Resumption::disabled();
+    let name = ServerName::try_from(name_of_slot(slot)).map_err(io::Error::other)?;
+    ClientConnection::new(Arc::new(config), name).map_err(io::Error::other)
+}
+
+/// Why one end does not accept the other.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Distrust {
+    /// The host has none of the keys that the client knows.
+    UnknownHost,
+    /// The token has no client with this certificate.
+    UnknownClient,
+    Expired,
+    /// The host has no token in this slot, or was removed from its cluster.
+    NoToken,
+}
+
+impl Distrust {
+    /// The reason in the error of a connection, if it is one of these.
+    pub fn of(error: &io::Error) -> Option<Distrust> {
+        error.get_ref()?.downcast_ref().copied()
+    }
+}
+
+impl std::error::Error for Distrust {}
+
+impl std::fmt::Display for Distrust {
+    fn fmt(&self, to: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        to.write_str(match self {
+            Distrust::UnknownHost => "it is none of the hosts that this client knows",
+            Distrust::UnknownClient => "this client was revoked, or is enrolled at another token",
+            Distrust::Expired => "this client's certificate has expired",
+            Distrust::NoToken => "it has no token in this slot, or was removed from its cluster",
+        })
+    }
+}
+
+/// An error of TLS as the error of a connection.
+pub(crate) fn failure(error: &Error) -> io::Error {
+    let distrust = match error {
+        Error::InvalidCertificate(_) => Distrust::UnknownHost,
+        Error::AlertReceived(AlertDescription::UnknownCA) => Distrust::UnknownClient,
+        Error::AlertReceived(AlertDescription::CertificateExpired) => Distrust::Expired,
+        Error::AlertReceived(AlertDescription::AccessDenied) => Distrust::NoToken,
+        other => return io::Error::new(ErrorKind::InvalidData, other.clone()),
+    };
+    io::Error::new(ErrorKind::PermissionDenied, distrust)
+}
+
+/// Accepts these keys, under any name and date: a client's clock and a host's name may be anything.
+#[derive(Debug)]
+struct KnownHosts(Vec<PublicKey>);
+
+impl ServerCertVerifier for KnownHosts {
+    fn verify_server_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        _: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        let key = key_in(&ParsedCertificate::try_from(certificate)?.subject_public_key_info());
+        match key.is_some_and(|key| self.0.contains(&key)) {
+            true => Ok(ServerCertVerified::assertion()),
+            false => Err(CertificateError::UnknownIssuer.into()),
+        }
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        Err(CertificateError::BadSignature.into())
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify(message, certificate, signature)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        vec![SCHEME]
+    }
+}

@@ -1,0 +1,23 @@
+//! Writes the numbers of `include/pkcs11.h`, and the names of their types, as Rust.
+
+use std::io::{Error, Result};
+use std::path::PathBuf;
+
+const HEADER: &str = "../../include/pkcs11.h";
+
+fn main() -> Result<()> {
+    println!("cargo::rerun-if-changed={HEADER}");
+    let rust = |line: &str| match line.split(' ').collect::<Vec<_>>()[..] {
+        ["#define", name @ ("CK_TRUE" | "CK_FALSE"), value] => {
+            Some(format!("pub const {name}: u8 = {};\n", value.trim_end_matches("UL")))
+        }
+        ["#define", name, value] => Some(format!("pub const {name}: u64 = {};\n", value.strip_suffix("UL")?)),
+        ["typedef", "unsigned", "long", name] | ["typedef", "CK_ULONG", name] if !name.starts_with('*') => {
+            Some(format!("pub type {} = u64;\n", name.strip_suffix(';')?))
+        }
+        _ => None,
+    };
+    let numbers: String = std::fs::read_to_string(HEADER)?.lines().filter_map(rust).collect();
+    let folder = std::env::var_os("OUT_DIR").ok_or_else(|| Error::other("Cargo runs this"))?;
+    std::fs::write(PathBuf::from(folder).join("numbers.rs"), numbers)
+}

@@ -1,0 +1,101 @@
+//! Primitives, and the only room that names a crypto library.
+//!
+//! Two implementations have the same interface. `portable` (RustCrypto) is always compiled; `aws_lc` (feature `aws-lc`,
+//! default) is used where it was measured faster and constant-time. Each family is a module of the same name and the
+//! same public signatures in both, and the lines below choose: one algorithm has one implementation in a given build.
+//! The tests in `differential.rs` check that both agree.
+//!
+//! Conventions of the interface: integers are big-endian bytes; lengths are in bytes; an output slice has exactly the
+//! documented length (the caller guarantees it; a wrong one is [`Error::GeneralError`](strongroom_base::error::Error), never a
+//! panic); secrets are returned as [`Secret`]; keys are `Send + Sync`, and many threads can use one at once without a
+//! lock of ours.
+
+// AWS-LC's FIPS module has the same functions. The `fips` build uses it under the default crate's name.
+#[cfg(feature = "fips")]
+extern crate aws_lc_fips_sys as aws_lc_sys;
+
+#[cfg(unix)]
+pub mod argon2id;
+pub mod chacha20;
+pub mod client;
+pub mod der;
+pub mod derive;
+pub mod dh;
+pub mod ec;
+pub mod ed448;
+pub mod edwards;
+#[cfg(unix)]
+pub mod guarded;
+#[cfg(windows)]
+pub mod guarded_windows;
+pub mod hash;
+pub mod hpke;
+pub mod hss;
+#[cfg(unix)]
+pub mod memory_limit;
+pub mod ml_dsa;
+pub mod ml_kem;
+pub mod montgomery;
+pub mod parts;
+pub mod pkcs1;
+pub mod pkcs8;
+pub mod portable;
+pub mod prehash;
+pub mod resumable;
+mod running;
+pub mod secret;
+pub mod sha512_t;
+pub mod shamir;
+pub mod slh_dsa;
+pub mod sp800_108;
+mod stack;
+pub mod tls12;
+pub mod triple_des;
+mod wire;
+pub mod xcbc;
+
+#[cfg(feature = "aws-lc")]
+pub mod aws_lc;
+#[cfg(all(test, feature = "aws-lc"))]
+mod differential;
+#[cfg(any(test, feature = "testing"))]
+pub mod vector_names;
+#[cfg(test)]
+mod vectors;
+
+pub use ec::Curve;
+pub use edwards::Edwards;
+#[cfg(windows)]
+pub use guarded_windows as guarded;
+pub use hash::Hash;
+pub use montgomery::Montgomery;
+pub use parts::{Direction, EdScheme, Mode, RsaParts, RsaPublic};
+pub use secret::Secret;
+
+#[cfg(feature = "aws-lc")]
+pub use aws_lc::{aes, chacha20_poly1305, ed25519, power, random, rsa, x25519};
+#[cfg(not(feature = "aws-lc"))]
+pub use portable::{aes, chacha20_poly1305, ed25519, power, random, rsa, x25519};
+
+/// Whether AWS-LC's FIPS module does the computing, and passed its self-tests when the library was loaded.
+#[cfg(feature = "fips")]
+pub use aws_lc::fips::in_fips_mode;
+/// No FIPS module is in this build.
+#[cfg(not(feature = "fips"))]
+pub const fn in_fips_mode() -> bool {
+    false
+}
+
+/// Whether this build uses AWS-LC.
+pub const HAS_AWS_LC: bool = cfg!(feature = "aws-lc");
+
+/// Whether this build uses AWS-LC's FIPS module.
+pub const IS_FIPS_BUILD: bool = cfg!(feature = "fips");
+
+/// The version of the FIPS module, if this build has one.
+pub fn fips_module_version() -> Option<String> {
+    #[cfg(feature = "fips")]
+    return Some(aws_lc::fips::version());
+    #[cfg(not(feature = "fips"))]
+    None
+}

@@ -1,0 +1,331 @@
+//! Configuration file and environment, read once into one plain [`Config`].
+//!
+//! Every option is documented at its field; the example in docs/configuration.md is checked against this file.
+//! Order of search: the string given to C_Initialize, `STRONGROOM_CONFIG`,
+//! `$XDG_CONFIG_HOME/strongroom/config.toml` (default `~/.config`), `/etc/strongroom/config.toml`,
+//! else the defaults below: one slot, number 0, under `$XDG_DATA_HOME/strongroom/`.
+
+mod address;
+mod allow;
+mod file;
+mod kms;
+mod password;
+mod place;
+mod remote_slot;
+mod service;
+#[cfg(test)]
+mod tests;
+#[cfg(windows)]
+pub mod windows;
+
+pub use address::parse_listen_address;
+pub use allow::{Allowed, Switch};
+pub use kms::{KmsAllowed, KmsConfig, KmsUser, may_use};
+pub use password::{password_in, without_line_ends};
+pub use place::{base, distrust_environment, variable};
+pub use remote_slot::{Address, MOST_HOSTS, RemoteSlot};
+pub use service::{ClientConfig, ServiceConfig};
+pub use strongroom_base::text::{read_small, text};
+
+use file::File;
+use place::{data_folder, find};
+use serde::Deserialize;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use strongroom_base::complaint::complain;
+use strongroom_base::error::{Error, Result};
+
+/// A checked value, or an error message for the person who wrote the configuration.
+type Checked<T> = std::result::Result<T, String>;
+
+/// Everything that can be configured.
+#[derive(Clone, Debug)]
+pub struct Config {
+    /// `log`: where messages go: `stderr`, or a file's path. Absent: nowhere.
+    pub log: Option<String>,
+    /// `trace`, or the variable `STRONGROOM_TRACE`: a file that gets a line for each C call, without
+    /// secrets; `stderr` for standard error. Absent: none.
+    pub trace: Option<PathBuf>,
+    /// `log_level`: `error`, `warn`, `info`, `debug` or `trace`. Default `warn`.
+    pub log_level: log::LevelFilter,
+    /// `[[slot]]`: the slots with a token here.
+    pub slots: Vec<SlotConfig>,
+    /// The file has no `[[slot]]`, so `slots` has the usual one.
+    pub has_usual_slot: bool,
+    /// `[[slot]]` with `service`: the slots whose tokens are at services.
+    pub remote: Vec<RemoteSlot>,
+    /// `[service]`: what `strongroom serve` offers.
+    pub service: ServiceConfig,
+    /// `[kms]`: where `strongroom kms serve` answers AWS KMS.
+    pub kms: KmsConfig,
+}
+
+/// One `[[slot]]`: a token file and how it is opened.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SlotConfig {
+    /// `id`: the slot number that programs see, 0..=2^31-1. Default: the slot's position in the file, from 0.
+    pub id: u64,
+    /// `path`: the token's SQLite file.
+    pub path: PathBuf,
+    /// `one_host_only`: the file lies on a network file system (NFS, SMB, sshfs), and no other host uses it.
+    /// Default false: such a file is refused, because two hosts would destroy it.
+    pub one_host_only: bool,
+    /// `seal`: where the seal key comes from.
+    pub seal: SealConfig,
+    /// `default_user`: the user who logs in if a PIN for CKU_USER has no `name:` in front. Default `user`.
+    pub default_user: String,
+    /// `default_officer`: the same for CKU_SO. Default `so`.
+    pub default_officer: String,
+    /// `max_failures`: different wrong PINs before a user is locked, 1..=1000. Default 5.
+    pub max_failures: u32,
+    /// `min_pin_length`: the shortest PIN, in bytes, 4..=255. Default 4.
+    pub min_pin_length: usize,
+    /// `kdf`: the cost of stretching a new password.
+    pub kdf: KdfCost,
+    /// `reset_policy`: what happens to a user's objects when an officer gives the user a new password: `keeps`
+    /// (default), `quorum` or `destroys`. A token keeps the policy that it was made with. With `reset_threshold`:
+    /// how many officers a `quorum` needs, 2..=8. Default 2.
+    pub reset_policy: ResetPolicy,
+    /// `audit_syslog`: the system logger's socket (`/dev/log`), which receives a copy of each entry of the audit
+    /// log. Absent: none.
+    pub audit_syslog: Option<PathBuf>,
+    /// `defaults`: `cloudhsm` or `softhsm2`: attributes that a template leaves out get the defaults of this other
+    /// token. Absent: Strongroom's own.
+    pub defaults: Option<Defaults>,
+    /// `token_ivs`: if an AES-GCM encryption has an IV of 12 zeros, the token makes one and writes it over the
+    /// zeros, as AWS CloudHSM does. Default false: zeros are an IV like any other.
+    pub token_ivs: bool,
+    /// `[slot.allow]`: the rules against known attacks that this slot loosens, by name. Absent: none. Also holds
+    /// `approved_only`: mechanisms, parameters and keys that FIPS 140-3 does not approve are refused, and
+    /// `token_ivs` is true. Default false.
+    pub allow: Allowed,
+    /// `[slot.cluster]`: the etcd that keeps this token in step with the other members of its cluster. Absent:
+    /// none.
+    pub cluster: Option<ClusterConfig>,
+}
+
+/// The token that a slot's programs were written for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Defaults {
+    CloudHsm,
+    SoftHsm2,
+}
+
+impl Defaults {
+    pub const ALL: [Defaults; 2] = [Defaults::CloudHsm, Defaults::SoftHsm2];
+
+    /// The name in the configuration.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Defaults::CloudHsm => "cloudhsm",
+            Defaults::SoftHsm2 => "softhsm2",
+        }
+    }
+
+    /// The name that people use.
+    pub const fn token(self) -> &'static str {
+        match self {
+            Defaults::CloudHsm => "CloudHSM",
+            Defaults::SoftHsm2 => "SoftHSM2",
+        }
+    }
+}
+
+/// `[slot.cluster]`: how to reach etcd, and when a change counts as done.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClusterConfig {
+    /// `endpoints`: addresses of etcd's servers, `https://host:port`, tried in turn.
+    pub endpoints: Vec<String>,
+    /// `ca`: the authority that signs the certificates of etcd's servers (PEM).
+    pub ca: PathBuf,
+    /// `certificate`, `key`: the certificate that this host shows to etcd, and its private key (PEM).
+    pub certificate: PathBuf,
+    pub key: PathBuf,
+    /// `user`, `password_file`: this host's login for etcd's user authentication. Absent: not used.
+    pub user: Option<(String, PathBuf)>,
+    /// `prefix`: the beginning of this cluster's keys in etcd. Default `strongroom/`.
+    pub prefix: String,
+    /// `durability`: `quorum` (default): a change is done when a majority of etcd's servers has it; `local`: when
+    /// this host's disk has it.
+    pub durability: Durability,
+    /// `quorum_timeout_ms`: how long a call waits for that majority, 100..=600000. Default 5000.
+    pub quorum_timeout_ms: u64,
+    /// `metrics`: the address at which `strongroom agent` serves its metrics (OpenMetrics). It must be a loopback
+    /// address unless `metrics_from_network` is true. Absent: none.
+    pub metrics: Option<SocketAddr>,
+    /// `background`: whether a thread in the program that loads the module keeps the token in step while no agent
+    /// does. Default true; never where the program forbids threads.
+    pub background: bool,
+}
+
+/// When a change is done.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Durability {
+    Local,
+    Quorum,
+}
+
+/// What an officer needs to give a user a new password, and what that does to the user's objects.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ResetPolicy {
+    /// Any officer can do it. The user's objects stay.
+    Keeps,
+    /// `threshold` officers must agree. The user's objects stay.
+    Quorum { threshold: u32 },
+    /// Any officer can do it. The user's private objects are destroyed.
+    Destroys,
+}
+
+impl ResetPolicy {
+    /// How many officers a `quorum` may need.
+    pub const THRESHOLDS: std::ops::RangeInclusive<u32> = 2..=8;
+}
+
+impl ClusterConfig {
+    /// For tests: an etcd that cannot be reached.
+    #[cfg(any(test, feature = "testing"))]
+    pub fn for_test() -> ClusterConfig {
+        ClusterConfig {
+            endpoints: vec!["https://127.0.0.1:1".into()],
+            ca: "ca".into(),
+            certificate: "certificate".into(),
+            key: "key".into(),
+            user: None,
+            prefix: "strongroom/".into(),
+            durability: Durability::Quorum,
+            quorum_timeout_ms: 100,
+            metrics: None,
+            background: false,
+        }
+    }
+}
+
+impl SlotConfig {
+    /// Whether a program that uses the token synchronises it while no agent does.
+    pub fn syncs_in_background(&self) -> bool {
+        self.cluster.as_ref().is_some_and(|cluster| cluster.background)
+    }
+
+    /// For tests: slot 0, with its files in a folder and a low cost for passwords.
+    #[cfg(any(test, feature = "testing"))]
+    pub fn for_test(folder: &Path) -> SlotConfig {
+        SlotConfig {
+            id: 0,
+            path: folder.join("token.db"),
+            one_host_only: false,
+            seal: SealConfig::KeyFile(folder.join("token.seal")),
+            default_user: "user".into(),
+            default_officer: "so".into(),
+            max_failures: 5,
+            min_pin_length: 4,
+            kdf: KdfCost { memory_kib: 8192, passes: 1 },
+            reset_policy: ResetPolicy::Keeps,
+            audit_syslog: None,
+            defaults: None,
+            token_ivs: false,
+            allow: Allowed::default(),
+            cluster: None,
+        }
+    }
+}
+
+/// `[slot.kdf]`: Argon2id cost of new passwords (old ones keep the cost they were made with).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct KdfCost {
+    /// `memory_kib`: 8192..=4194304. Default 65536 (64 MiB).
+    pub memory_kib: u32,
+    /// `passes`: 1..=64. Default 3.
+    pub passes: u32,
+}
+
+/// `[slot.seal]`: where the seal key comes from, which opens the token's file.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum SealConfig {
+    /// `key_file`: 32 random bytes in a file of mode 0600, made on C_InitToken if absent.
+    KeyFile(PathBuf),
+    /// `credential`: the same text, which systemd gives to the service under this name
+    /// (`LoadCredentialEncrypted=`): the file of that name in `$CREDENTIALS_DIRECTORY`.
+    Credential {
+        name: String,
+        /// The value of this variable; `None` if it is not set.
+        folder: Option<PathBuf>,
+    },
+    /// `passphrase_file`, or the variable `STRONGROOM_SEAL_PASSPHRASE`: Argon2id of a passphrase.
+    Passphrase(PassphraseSource),
+}
+
+impl SealConfig {
+    /// A credential by its name. Fails if systemd would refuse the name.
+    pub fn credential(name: &str) -> Checked<SealConfig> {
+        let plain = |c: char| matches!(c, ' '..='~') && !matches!(c, '/' | ':');
+        if !(1..=255).contains(&name.len()) || [".", ".."].contains(&name) || !name.chars().all(plain) {
+            return Err(format!("{name:?} is no name of a credential"));
+        }
+        let folder = variable("CREDENTIALS_DIRECTORY").map(PathBuf::from);
+        Ok(SealConfig::Credential { name: name.to_owned(), folder })
+    }
+
+    /// The file with the key or the passphrase; `None` for a credential or a variable.
+    pub fn file(&self) -> Option<&Path> {
+        match self {
+            SealConfig::KeyFile(path) | SealConfig::Passphrase(PassphraseSource::File(path)) => Some(path),
+            _ => None,
+        }
+    }
+}
+
+/// Where a seal passphrase is read from.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PassphraseSource {
+    File(PathBuf),
+    Environment,
+}
+
+impl Config {
+    /// Finds and reads the configuration. `argument` is C_Initialize's reserved string: a path, or `config=PATH`.
+    /// Anything else is ignored, because NSS passes parameters of its own to every module. `ArgumentsBad` on any
+    /// error; the reason is in the log, or on standard error if no log is open yet.
+    pub fn load(argument: Option<&str>) -> Result<Config> {
+        match find(argument) {
+            Some(path) => Config::read(&path),
+            None => Config::usual(),
+        }
+    }
+
+    /// What holds without a file.
+    pub fn usual() -> Result<Config> {
+        Config::from_file(File::default(), Path::new(".")).map_err(|e| Error::ArgumentsBad.because(e))
+    }
+
+    /// Reads one file. Relative paths in it are relative to its folder.
+    pub fn read(path: &Path) -> Result<Config> {
+        let wrong = |reason: &dyn std::fmt::Display| {
+            let text = format!("configuration {}: {reason}", path.display());
+            say_unlogged(&text);
+            Error::ArgumentsBad.because(text)
+        };
+        let bytes = read_small(path).map_err(|e| wrong(&e))?;
+        let text = text(&bytes).map_err(|line| wrong(&format!("line {line} is no text in UTF-8")))?;
+        let folder = path.parent().unwrap_or(Path::new("."));
+        File::parse(&text).and_then(|file| Config::from_file(file, folder)).map_err(|e| wrong(&e))
+    }
+
+    /// The token that a user has without any configuration.
+    pub fn usual_token() -> PathBuf {
+        data_folder().join("token-0.db")
+    }
+
+    /// The file that is read if C_Initialize names none.
+    pub fn place() -> Option<PathBuf> {
+        find(None)
+    }
+}
+
+/// Says on standard error what nobody would ever learn otherwise, because no log is open yet.
+fn say_unlogged(text: &str) {
+    if log::max_level() == log::LevelFilter::Off {
+        complain(text);
+    }
+}

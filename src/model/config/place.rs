@@ -1,0 +1,67 @@
+//! Where the configuration and the tokens are by default, and access to the environment's variables.
+
+#[cfg(windows)]
+use crate::config::windows::find as usual;
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+/// The configuration file to read, if there is one.
+pub(super) fn find(argument: Option<&str>) -> Option<PathBuf> {
+    if let Some(text) = argument {
+        let path = Path::new(text.strip_prefix("config=").unwrap_or(text));
+        if text.starts_with("config=") || path.is_file() {
+            return Some(path.to_owned());
+        }
+    }
+    usual()
+}
+
+#[cfg(unix)]
+fn usual() -> Option<PathBuf> {
+    if let Some(path) = variable("STRONGROOM_CONFIG") {
+        return Some(path.into());
+    }
+    let home = base("XDG_CONFIG_HOME", ".config").map(|folder| folder.join("strongroom/config.toml"));
+    [home, Some("/etc/strongroom/config.toml".into())].into_iter().flatten().find(|path| path.is_file())
+}
+
+static DISTRUSTED: AtomicBool = AtomicBool::new(false);
+
+/// Ignores the environment from now on. For a program with more rights than the user who started it (set-user-ID,
+/// file capabilities): this user could make it open files through the environment.
+pub fn distrust_environment() {
+    DISTRUSTED.store(true, Ordering::Relaxed);
+}
+
+/// A variable of the environment that is set and not empty.
+pub fn variable(name: &str) -> Option<OsString> {
+    if DISTRUSTED.load(Ordering::Relaxed) {
+        return None;
+    }
+    std::env::var_os(name).filter(|value| !value.is_empty())
+}
+
+/// A base folder: the one that the variable names, or a folder under HOME.
+pub fn base(variable: &str, under_home: &str) -> Option<PathBuf> {
+    let set = |name: &str| self::variable(name).map(PathBuf::from);
+    set(variable).or_else(|| set("HOME").map(|home| home.join(under_home)))
+}
+
+/// A path as the file has it: `~` and `$HOME` at its beginning are the user's home folder, and a relative one begins at
+/// `folder`.
+pub(super) fn located(folder: &Path, path: &Path) -> PathBuf {
+    let plain = folder.join(path);
+    let below = ["~", "$HOME", "${HOME}"].iter().find_map(|home| path.strip_prefix(home).ok());
+    match (below, variable("HOME")) {
+        // Earlier versions made a folder that is really called `~`, and tokens lie there.
+        (Some(below), Some(home)) if !plain.exists() => Path::new(&home).join(below),
+        _ => plain,
+    }
+}
+
+/// The folder of tokens whose path is not configured.
+pub(super) fn data_folder() -> PathBuf {
+    base("XDG_DATA_HOME", ".local/share")
+        .map_or_else(|| "/var/lib/strongroom".into(), |folder| folder.join("strongroom"))
+}

@@ -1,0 +1,134 @@
+//! `[service]`: what `strongroom serve` offers, and to whom.
+
+use super::Checked;
+use super::address::ListenAddress;
+use super::file::{monitored, within};
+use super::place::located;
+use crate::config::{Address, MOST_HOSTS};
+use serde::Deserialize;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+/// The service's socket, its clients and its limits.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ServiceConfig {
+    /// `socket`: where programs connect. Default `/run/strongroom/socket`.
+    pub socket: PathBuf,
+    /// `listen`: the address and port at which clients on other machines connect. Absent: none.
+    pub listen: Option<SocketAddr>,
+    /// `connections`: how many there may be at once, 1..=100000. Default 1000.
+    pub connections: u32,
+    /// `request_mib`: the longest request, in MiB, 1..=1024. Default 16.
+    pub request_mib: u32,
+    /// `memory_mib`: how much memory the clients' data may take together, in MiB, at least 256. Default: half of the host's.
+    pub memory_mib: Option<u32>,
+    /// `login_hours`: after so many hours a program must give the PIN again, 1..=8760. Absent: it stays logged in as long as it
+    /// runs.
+    pub login_hours: Option<u32>,
+    /// `metrics`: the address at which the service serves its metrics (OpenMetrics). It must be a loopback address unless
+    /// `metrics_from_network` is true. Absent: none.
+    pub metrics: Option<SocketAddr>,
+    /// `[[service.client]]`: who may connect to the socket. None: whoever can open the socket.
+    pub clients: Vec<ClientConfig>,
+}
+
+/// One `[[service.client]]`.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ClientConfig {
+    /// `account`: the Unix account that the client runs as, by name or number.
+    pub account: String,
+    /// `users`: the token's users whom it may log in as. A PIN without a name is the first one's. Absent: anybody.
+    #[serde(default)]
+    pub users: Vec<String>,
+}
+
+impl Default for ServiceConfig {
+    fn default() -> ServiceConfig {
+        let socket = "/run/strongroom/socket".into();
+        ServiceConfig {
+            socket,
+            listen: None,
+            connections: 1000,
+            request_mib: 16,
+            memory_mib: None,
+            login_hours: None,
+            metrics: None,
+            clients: Vec::new(),
+        }
+    }
+}
+
+/// A slot's `service`, as it is written.
+#[derive(Clone, Deserialize, PartialEq)]
+#[serde(untagged, expecting = "an address, or a list of addresses")]
+pub(super) enum Addresses {
+    One(String),
+    Several(Vec<String>),
+}
+
+impl Addresses {
+    pub fn checked(&self, folder: &Path) -> Checked<Vec<Address>> {
+        let address = |text: &String| {
+            let address = match text.split_once(':') {
+                Some(("unix", path)) if !path.is_empty() => {
+                    Some(Address::Unix(located(folder, Path::new(path))))
+                }
+                Some(("tls", host)) => Address::tls(host),
+                _ => None,
+            };
+            address.ok_or_else(|| {
+                format!(
+                    "service is {text:?}, it must be \"unix:\" and the path of a socket, or \"tls:HOST:PORT\""
+                )
+            })
+        };
+        let all: Vec<Address> = match self {
+            Addresses::One(text) => vec![address(text)?],
+            Addresses::Several(texts) => texts.iter().map(address).collect::<Checked<_>>()?,
+        };
+        let are_hosts = all.iter().all(|address| matches!(address, Address::Tls(_)));
+        if !(1..=if are_hosts { MOST_HOSTS } else { 1 }).contains(&all.len()) {
+            return Err(format!("service names one socket, or 1 to {MOST_HOSTS} hosts"));
+        }
+        match all.iter().enumerate().find(|(place, address)| all[..*place].contains(address)) {
+            Some((_, twice)) => Err(format!("service names {twice} twice")),
+            None => Ok(all),
+        }
+    }
+}
+
+#[derive(Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct FileService {
+    socket: Option<PathBuf>,
+    listen: Option<ListenAddress>,
+    connections: Option<u32>,
+    request_mib: Option<u32>,
+    memory_mib: Option<u32>,
+    login_hours: Option<u32>,
+    metrics: Option<ListenAddress>,
+    #[serde(default)]
+    metrics_from_network: bool,
+    #[serde(default)]
+    client: Vec<ClientConfig>,
+}
+
+impl FileService {
+    pub fn checked(self, folder: &Path) -> Checked<ServiceConfig> {
+        let usual = ServiceConfig::default();
+        let optional = |name, given: Option<u32>, least, most| {
+            given.map(|given| within(name, Some(given), given, least, most)).transpose()
+        };
+        Ok(ServiceConfig {
+            socket: self.socket.map_or(usual.socket, |socket| located(folder, &socket)),
+            listen: self.listen.map(|address| address.0),
+            connections: within("service.connections", self.connections, usual.connections, 1, 100_000)?,
+            request_mib: within("service.request_mib", self.request_mib, usual.request_mib, 1, 1024)?,
+            memory_mib: optional("service.memory_mib", self.memory_mib, 256, 1 << 20)?,
+            login_hours: optional("service.login_hours", self.login_hours, 1, 8760)?,
+            metrics: monitored("service", self.metrics, self.metrics_from_network)?,
+            clients: self.client,
+        })
+    }
+}

@@ -1,0 +1,65 @@
+//! Where Windows has the configuration and the password file. The command and the key storage provider look in the same places.
+
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+use strongroom_base::text;
+
+/// The name under which Windows knows the key storage provider.
+pub const PROVIDER: &str = "Strongroom Key Storage Provider";
+
+fn below(variable: &str) -> Option<PathBuf> {
+    let folder = std::env::var_os(variable).filter(|folder| !folder.is_empty())?;
+    Some(PathBuf::from(folder).join("Strongroom").join("config.toml"))
+}
+
+/// The file of this account.
+pub fn of_account() -> Option<PathBuf> {
+    below("APPDATA")
+}
+
+/// The file of the whole machine. The install script makes its folder, for administrators and the system alone.
+pub fn of_machine() -> Option<PathBuf> {
+    below("ProgramData")
+}
+
+/// The file to read, if there is one. As a last resort that is a file to which this account is denied access, so that the caller
+/// reports the denial and not a missing configuration.
+pub fn find() -> Option<PathBuf> {
+    let is_denied = |file: &PathBuf| file.metadata().is_err_and(|error| is_denial(&error));
+    find_accessible().or_else(|| [of_machine(), of_account()].into_iter().flatten().find(is_denied))
+}
+
+/// As [`find`], without the files that this account cannot see. A service may be denied access to its own `%APPDATA%`.
+pub fn find_accessible() -> Option<PathBuf> {
+    let named = std::env::var_os("STRONGROOM_CONFIG").filter(|file| !file.is_empty()).map(PathBuf::from);
+    named.or_else(|| [of_account(), of_machine()].into_iter().flatten().find(|file| file.is_file()))
+}
+
+/// Whether the error is "access denied".
+pub fn is_denial(error: &io::Error) -> bool {
+    error.kind() == ErrorKind::PermissionDenied
+}
+
+/// The password file that belongs to a configuration.
+pub fn password_file(configuration: &Path) -> PathBuf {
+    configuration.with_file_name("password")
+}
+
+/// The PIN in a password file: `NAME:PASSWORD`, or a password alone. `None` if there is no such file. An empty file is an error,
+/// so that it costs no login attempt.
+pub fn read_pin(file: &Path) -> io::Result<Option<String>> {
+    let pin = match read_text(file) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        text => text?.trim_end_matches(['\r', '\n']).to_owned(),
+    };
+    if pin.split_once(':').map_or(&*pin, |(_, password)| password).is_empty() {
+        return Err(io::Error::new(ErrorKind::InvalidData, "it contains no password"));
+    }
+    Ok(Some(pin))
+}
+
+/// Reads a file as Notepad or PowerShell saves it.
+pub fn read_text(file: &Path) -> io::Result<String> {
+    text::text(&text::read_small(file)?)
+        .map_err(|line| io::Error::new(ErrorKind::InvalidData, format!("line {line} is not text")))
+}

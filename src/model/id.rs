@@ -1,0 +1,106 @@
+//! The ID of a record.
+
+use crate::object::unique_id;
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use strongroom_base::error::{Error, Result};
+
+/// Before which bytes of an id a dash is written.
+const DASHES: [usize; 4] = [4, 6, 8, 10];
+
+/// 16 random bytes that name a record for good.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct Id(pub [u8; 16]);
+
+/// This process's part of [`Id::in_memory`]; 0 until there is one.
+static OWN: AtomicU64 = AtomicU64::new(0);
+
+impl Id {
+    /// No one: the owner of public records.
+    pub const NONE: Id = Id([0; 16]);
+
+    /// Reads an ID from stored data.
+    pub fn from_bytes(bytes: &[u8]) -> Result<Id> {
+        bytes.try_into().map(Id).map_err(|_| Error::DeviceError.because("an id of the wrong length"))
+    }
+
+    pub fn random() -> Result<Id> {
+        let mut id = [0; 16];
+        strongroom_crypto::random::fill(&mut id)?;
+        Ok(Id(id))
+    }
+
+    /// An id for an object that stays in this process's memory: a random number of the process, and a count. Sixteen
+    /// random bytes take longer than the rest of a new session key.
+    pub fn in_memory() -> Result<Id> {
+        static COUNT: AtomicU64 = AtomicU64::new(0);
+        let mut own = OWN.load(Ordering::Relaxed);
+        if own == 0 {
+            let fresh = Id::random()?.0;
+            let fresh =
+                u64::from_be_bytes([fresh[0], fresh[1], fresh[2], fresh[3], fresh[4], fresh[5], fresh[6], 1]);
+            own = OWN
+                .compare_exchange(0, fresh, Ordering::Relaxed, Ordering::Relaxed)
+                .map_or_else(|other| other, |_| fresh);
+        }
+        let mut id = [0; 16];
+        id[..8].copy_from_slice(&own.to_be_bytes());
+        id[8..].copy_from_slice(&COUNT.fetch_add(1, Ordering::Relaxed).to_be_bytes());
+        Ok(Id(id))
+    }
+
+    /// Lets a forked child take a random number of its own.
+    pub fn after_fork() {
+        OWN.store(0, Ordering::Relaxed);
+    }
+
+    /// An id for a record that others may follow. Up to 32 ids that a process makes in a row share their first two
+    /// bytes. Such records change the same pages of the file, so a commit that they share writes fewer pages. With
+    /// fully random ids, each record would change ten pages of its own.
+    pub fn of_next() -> Result<Id> {
+        const TOGETHER: u32 = 32;
+        /// The two bytes, and how many more ids get them.
+        static SHARED: AtomicU32 = AtomicU32::new(0);
+        let mut id = Id::random()?;
+        let own = u32::from(u16::from_be_bytes([id.0[0], id.0[1]]));
+        let next = |shared: u32| match shared as u16 {
+            0 => own << 16 | (TOGETHER - 1),
+            _ => shared - 1,
+        };
+        let before = SHARED.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |shared| Some(next(shared)));
+        id.0[..2].copy_from_slice(&next(before.unwrap_or(0)).to_be_bytes()[..2]);
+        Ok(id)
+    }
+
+    /// Parses an id. `None` unless it is written exactly as `Display` writes it.
+    pub fn named(name: &[u8]) -> Option<Id> {
+        let digit = |byte: u8| match byte {
+            b'0'..=b'9' => Some(byte - b'0'),
+            b'a'..=b'f' => Some(byte - b'a' + 10),
+            _ => None,
+        };
+        let (mut id, mut rest) = ([0; 16], name);
+        for (position, byte) in id.iter_mut().enumerate() {
+            if DASHES.contains(&position) {
+                rest = rest.strip_prefix(b"-")?;
+            }
+            let ([high, low], after) = rest.split_first_chunk()?;
+            *byte = digit(*high)? << 4 | digit(*low)?;
+            rest = after;
+        }
+        rest.is_empty().then_some(Id(id))
+    }
+}
+
+/// Lower-case hex in the form of a UUID.
+impl Id {
+    /// As `Display` writes it.
+    pub fn text(&self) -> [u8; 36] {
+        unique_id::text(&self.0)
+    }
+}
+
+impl std::fmt::Display for Id {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(str::from_utf8(&self.text()).unwrap_or_default())
+    }
+}

@@ -1,0 +1,22 @@
+//! The data model, without any storage: objects and their attributes, mechanisms, the configuration, and the types that a token
+//! shares with its clients. This crate also builds for Windows.
+//!
+//! * [`mechanism`]: one file for each family, and one table row for each mechanism.
+//! * [`object`]: attributes, templates, attribute rules and search terms.
+//! * [`config`]: the configuration file and the environment.
+//! * [`token`], [`key_rule`]: what a token reports to its clients.
+// Some constants that have 32 bits in `cryptoki-sys` have 64 bits on Windows.
+#![cfg_attr(windows, allow(clippy::unnecessary_cast))]
+#![forbid(unsafe_code)]
+
+pub mod config;
+mod id;
+pub mod key_rule;
+pub mod mechanism;
+pub mod object;
+mod purpose;
+pub mod token;
+mod wire;
+
+pub use id::Id;
+pub use purpose::Purpose;

@@ -1,0 +1,214 @@
+//! AES (PKCS#11 3.2 §6.13, §6.14): block modes, CMAC, key wrap; GCM is in `gcm`.
+
+use super::blocks::{BlockMode, Blocks};
+use super::gcm::{gcm, gcm_of_data};
+use super::operation::{MacVerify, Stream, Whole, run};
+use super::{Key, Mechanism, MessageShape, Params, Shape, Transform, cmac::cmac, row, secret};
+use crate::config::Switch;
+use cryptoki_sys::*;
+use std::sync::Arc;
+use strongroom_base::error::{Error, Result};
+use strongroom_crypto::aes::BlockCipher;
+use strongroom_crypto::{Direction, Mode, Secret};
+
+const KEYS: &[u64] = &[CKK_AES];
+const SIZES: (u64, u64) = (16, 32);
+const BLOCK: usize = 16;
+
+impl BlockMode<BLOCK> for BlockCipher {
+    fn update(&mut self, input: &[u8], out: &mut [u8]) -> Result<()> {
+        BlockCipher::update(self, input, out)
+    }
+}
+
+fn ecb(key: Arc<Key>, _: Params, direction: Direction) -> Result<Box<dyn Transform>> {
+    Ok(Blocks::start(BlockCipher::new(Mode::Ecb, direction, key.value(), &[])?, direction))
+}
+
+fn cbc(key: Arc<Key>, params: Params, direction: Direction) -> Result<Box<dyn Transform>> {
+    let Params::Iv(iv) = params else { return Err(Error::MechanismParamInvalid) };
+    Ok(Blocks::start(BlockCipher::new(Mode::Cbc, direction, key.value(), &iv)?, direction))
+}
+
+fn cbc_pad(key: Arc<Key>, params: Params, direction: Direction) -> Result<Box<dyn Transform>> {
+    let Params::Iv(iv) = params else { return Err(Error::MechanismParamInvalid) };
+    Ok(Blocks::start_padded(BlockCipher::new(Mode::Cbc, direction, key.value(), &iv)?, direction, iv))
+}
+
+fn ctr(key: Arc<Key>, params: Params, direction: Direction) -> Result<Box<dyn Transform>> {
+    let Params::Ctr { counter_bits, block } = params else { return Err(Error::MechanismParamInvalid) };
+    let mode = Mode::Ctr { counter_bits };
+    let mut cipher = BlockCipher::new(mode, direction, key.value(), &block)?;
+    Ok(Box::new(Stream(move |input: &[u8], out: &mut [u8]| cipher.update(input, out))))
+}
+
+/// RFC 3394 (`padded` false) or RFC 5649, with the standard's initial value only.
+fn key_wrap(
+    key: Arc<Key>,
+    params: &Params,
+    padded: bool,
+    direction: Direction,
+) -> Result<Box<dyn Transform>> {
+    check_iv(params, padded)?;
+    let copy = |made: &[u8], out: &mut [u8]| {
+        out.get_mut(..made.len()).ok_or(Error::GeneralError)?.copy_from_slice(made);
+        Ok(made.len())
+    };
+    Ok(match direction {
+        Direction::Encrypt => Box::new(Whole::new(
+            |input| input.next_multiple_of(8) + 8,
+            move |input, out| copy(&key.wrapping()?.wrap(padded, input)?, out),
+        )),
+        Direction::Decrypt => Box::new(Whole::unpadding(
+            if padded { 7 } else { 0 },
+            |input| input.saturating_sub(8),
+            move |input, out| copy(&key.wrapping()?.unwrap(padded, input)?, out),
+        )),
+    })
+}
+
+pub(super) fn wrap_plain(key: Arc<Key>, params: Params, direction: Direction) -> Result<Box<dyn Transform>> {
+    key_wrap(key, &params, false, direction)
+}
+
+/// Wraps a key by RFC 3394, which takes 16 bytes or more and only multiples of 8: zeros fill up the key (PKCS#11 3.2
+/// §6.13.7).
+pub(super) fn wrap_key_plain(key: &Arc<Key>, params: Params, plain: &[u8]) -> Result<Secret> {
+    check_iv(&params, false)?;
+    if plain.len() >= 16 && plain.len().is_multiple_of(8) {
+        return key.wrapping()?.wrap(false, plain);
+    }
+    let mut filled = Secret::zeroed(plain.len().max(9).next_multiple_of(8));
+    filled[..plain.len()].copy_from_slice(plain);
+    key.wrapping()?.wrap(false, &filled)
+}
+
+/// Fails for a parameter other than the standard's initial value.
+fn check_iv(params: &Params, padded: bool) -> Result<()> {
+    let standard: &[u8] = if padded { &[0xa6, 0x59, 0x59, 0xa6] } else { &[0xa6; 8] };
+    match params {
+        Params::None => Ok(()),
+        Params::Iv(iv) if iv == standard => Ok(()),
+        _ => Err(Error::MechanismParamInvalid),
+    }
+}
+
+fn wrap_key_padded(key: &Arc<Key>, params: Params, plain: &[u8]) -> Result<Secret> {
+    check_iv(&params, true)?;
+    key.wrapping()?.wrap(true, plain)
+}
+
+fn unwrap_key(key: &Arc<Key>, params: &Params, padded: bool, wrapped: &[u8]) -> Result<Secret> {
+    check_iv(params, padded)?;
+    key.wrapping()?.unwrap(padded, wrapped)
+}
+
+pub(super) fn wrap_padded(key: Arc<Key>, params: Params, direction: Direction) -> Result<Box<dyn Transform>> {
+    key_wrap(key, &params, true, direction)
+}
+
+/// RFC 3394 over data with PKCS#7 padding: 1 to 8 bytes, up to a multiple of 8. Unwrapped data is authentic, so an
+/// error about its padding reveals nothing. `longest` is the most padding that unwrapping accepts.
+fn key_wrap_filled(
+    key: Arc<Key>,
+    params: &Params,
+    direction: Direction,
+    longest: usize,
+) -> Result<Box<dyn Transform>> {
+    match params {
+        Params::None => {}
+        Params::Iv(iv) if *iv == [0xa6; 8] => {}
+        _ => return Err(Error::MechanismParamInvalid),
+    }
+    Ok(match direction {
+        Direction::Encrypt => Box::new(Whole::new(
+            |input| input / 8 * 8 + 16,
+            move |input, out| {
+                let fill = 8 - input.len() % 8;
+                let filled = Secret::from([input, &[fill as u8; 8][..fill]].concat());
+                let made = key.wrapping()?.wrap(false, &filled)?;
+                out[..made.len()].copy_from_slice(&made);
+                Ok(made.len())
+            },
+        )),
+        Direction::Decrypt => Box::new(Whole::unpadding(
+            longest - 1,
+            |input| input.saturating_sub(9),
+            move |input, out| {
+                let filled = key.wrapping()?.unwrap(false, input)?;
+                let fill = filled.last().map_or(0, |last| usize::from(*last));
+                let (plain, rest) = filled
+                    .len()
+                    .checked_sub(fill)
+                    .and_then(|length| filled.split_at_checked(length))
+                    .ok_or(Error::EncryptedDataInvalid)?;
+                if !(1..=longest).contains(&fill) || rest.iter().any(|byte| usize::from(*byte) != fill) {
+                    return Err(Error::EncryptedDataInvalid);
+                }
+                out[..plain.len()].copy_from_slice(plain);
+                Ok(plain.len())
+            },
+        )),
+    })
+}
+
+pub(super) fn wrap_filled(key: Arc<Key>, params: Params, direction: Direction) -> Result<Box<dyn Transform>> {
+    key_wrap_filled(key, &params, direction, 8)
+}
+
+/// Wraps and unwraps like AWS CloudHSM's mechanism. Its documentation says that it adds "at least 8 bytes", so up to
+/// 16 are removed.
+pub(super) fn wrap_filled_more(
+    key: Arc<Key>,
+    params: Params,
+    direction: Direction,
+) -> Result<Box<dyn Transform>> {
+    key_wrap_filled(key, &params, direction, 16)
+}
+
+/// A row of a cipher that may also wrap keys.
+macro_rules! wrapping {
+    ($id:ident, $shape:expr, $approved:expr, $cipher:ident $(, $field:ident: $value:expr)*) => {
+        wrapping!($id, $shape, $approved, $cipher, $cipher $(, $field: $value)*)
+    };
+    ($id:ident, $shape:expr, $approved:expr, $cipher:ident, $of_data:ident $(, $field:ident: $value:expr)*) => {
+        row!($id, $shape, KEYS, SIZES, $approved,
+            $($field: $value,)*
+            cipher: $of_data,
+            wrap: |key, params, plain| run($cipher(Arc::clone(key), params, Direction::Encrypt)?, plain),
+            unwrap: |key, params, wrapped| run($cipher(Arc::clone(key), params, Direction::Decrypt)?, wrapped))
+    };
+}
+
+pub const ROWS: &[Mechanism] = &[
+    row!(CKM_AES_KEY_GEN, Shape::None, KEYS, SIZES, true, generate: |_, template| {
+        secret::generate(template, |length| matches!(length, 16 | 24 | 32))
+    }),
+    row!(CKM_AES_ECB, Shape::None, KEYS, SIZES, true, cipher: ecb),
+    wrapping!(CKM_AES_CBC, Shape::Iv(BLOCK), true, cbc,
+        wrap_needs: Switch::UnauthenticatedWrap, unwrap_needs: Switch::UnauthenticatedWrap),
+    wrapping!(CKM_AES_CBC_PAD, Shape::Iv(BLOCK), true, cbc_pad,
+        wrap_needs: Switch::UnauthenticatedWrap, unwrap_needs: Switch::UnauthenticatedWrap),
+    row!(CKM_AES_CTR, Shape::Ctr, KEYS, SIZES, true, cipher: ctr),
+    wrapping!(CKM_AES_GCM, Shape::Gcm, true, gcm, gcm_of_data,
+        message: MessageShape::Gcm, wrap_needs: Switch::CallerNonceWrap),
+    row!(CKM_AES_CMAC, Shape::None, KEYS, SIZES, true,
+        sign: |key, params| cmac(key, params, false),
+        verify: |key, params| Ok(Box::new(MacVerify(cmac(key, params, false)?)))),
+    row!(CKM_AES_CMAC_GENERAL, Shape::MacLength, KEYS, SIZES, true,
+        sign: |key, params| cmac(key, params, true),
+        verify: |key, params| Ok(Box::new(MacVerify(cmac(key, params, true)?)))),
+    row!(CKM_AES_KEY_WRAP, Shape::OptionalIv(8), KEYS, SIZES, true,
+        cipher: wrap_plain,
+        wrap: wrap_key_plain,
+        unwrap: |key, params, wrapped| unwrap_key(key, &params, false, wrapped)),
+    row!(CKM_AES_KEY_WRAP_KWP, Shape::OptionalIv(4), KEYS, SIZES, true,
+        cipher: wrap_padded,
+        wrap: wrap_key_padded,
+        unwrap: |key, params, wrapped| unwrap_key(key, &params, true, wrapped)),
+    row!(CKM_AES_KEY_WRAP_PAD, Shape::OptionalIv(4), KEYS, SIZES, true,
+        cipher: wrap_padded,
+        wrap: wrap_key_padded,
+        unwrap: |key, params, wrapped| unwrap_key(key, &params, true, wrapped)),
+    wrapping!(CKM_AES_KEY_WRAP_PKCS7, Shape::OptionalIv(8), true, wrap_filled),
+];

@@ -1,0 +1,106 @@
+//! Less common modes of AES (PKCS#11 3.2 §6.10, §6.13): CFB, OFB, CCM, GMAC.
+
+use super::gcm::check_gcm;
+use super::operation::{MacVerify, Stream, Whole, run};
+use super::{Key, Mechanism, MessageShape, Params, Shape, Transform, row};
+use crate::config::Switch;
+use cryptoki_sys::*;
+use std::sync::Arc;
+use strongroom_base::error::{Error, Result};
+use strongroom_crypto::aes::{BlockCipher, ccm};
+use strongroom_crypto::{Direction, Mode};
+
+const KEYS: &[u64] = &[CKK_AES];
+const SIZES: (u64, u64) = (16, 32);
+
+fn stream(key: &Key, params: Params, mode: Mode, direction: Direction) -> Result<Box<dyn Transform>> {
+    let Params::Iv(iv) = params else { return Err(Error::MechanismParamInvalid) };
+    let mut cipher = BlockCipher::new(mode, direction, key.value(), &iv)?;
+    Ok(Box::new(Stream(move |input: &[u8], out: &mut [u8]| cipher.update(input, out))))
+}
+
+/// CCM. Its first step needs the length of the data, so parts are collected, and must be as long as the parameter says.
+/// `wraps`: the data is a key, whose length the parameter does not give (§6.13.4).
+fn aes_ccm(key: Arc<Key>, params: Params, direction: Direction, wraps: bool) -> Result<Box<dyn Transform>> {
+    let Params::Ccm { data_length, nonce, aad, tag_length } = params else {
+        return Err(Error::MechanismParamInvalid);
+    };
+    if !(7..=13).contains(&nonce.len()) || !matches!(tag_length, 4 | 6 | 8 | 10 | 12 | 14 | 16) {
+        return Err(Error::MechanismParamInvalid);
+    }
+    // The nonce leaves 15 - n bytes for the length (SP 800-38C, appendix A.1).
+    let longest = 1_u64.checked_shl(8 * (15 - nonce.len() as u32)).map_or(u64::MAX, |more| more - 1);
+    if !wraps && data_length as u64 > longest {
+        let length = nonce.len();
+        return Err(Error::MechanismParamInvalid
+            .because(format_args!("AES-CCM with a nonce of {length} bytes takes up to {longest} bytes")));
+    }
+    let as_said = move |length: usize| wraps || length == data_length;
+    Ok(match direction {
+        Direction::Encrypt => Box::new(Whole::new(
+            move |input| input + tag_length,
+            move |input, out| {
+                if !as_said(input.len()) {
+                    return Err(Error::DataLenRange);
+                }
+                let out = &mut out[..input.len() + tag_length];
+                ccm::seal(key.value(), &nonce, &aad, tag_length, input, out)?;
+                Ok(out.len())
+            },
+        )),
+        Direction::Decrypt => Box::new(Whole::new(
+            move |input| input.saturating_sub(tag_length),
+            move |input, out| {
+                if !input.len().checked_sub(tag_length).is_some_and(as_said) {
+                    return Err(Error::EncryptedDataLenRange);
+                }
+                let plain = ccm::open(key.value(), &nonce, &aad, tag_length, input)?;
+                out[..plain.len()].copy_from_slice(&plain);
+                Ok(plain.len())
+            },
+        )),
+    })
+}
+
+/// GMAC: GCM's tag over additional data alone. The data takes that place, so the parameter may have none.
+fn gmac(key: Arc<Key>, params: Params) -> Result<Box<dyn Transform>> {
+    let Params::Gcm { iv, aad, tag_bits } = params else { return Err(Error::MechanismParamInvalid) };
+    check_gcm(&iv, tag_bits)?;
+    if !aad.is_empty() {
+        return Err(Error::MechanismParamInvalid);
+    }
+    let length = tag_bits / 8;
+    Ok(Box::new(Whole::new(
+        move |_| length,
+        move |data, out| {
+            key.gcm()?.seal(&iv, data, length, &[], &mut out[..length])?;
+            Ok(length)
+        },
+    )))
+}
+
+macro_rules! stream {
+    ($id:ident, $mode:ident) => {
+        row!($id, Shape::Iv(16), KEYS, SIZES, true,
+            cipher: |key, params, direction| stream(&key, params, Mode::$mode, direction))
+    };
+}
+
+pub const ROWS: &[Mechanism] = &[
+    stream!(CKM_AES_CFB128, Cfb128),
+    stream!(CKM_AES_CFB8, Cfb8),
+    stream!(CKM_AES_CFB1, Cfb1),
+    stream!(CKM_AES_OFB, Ofb),
+    row!(CKM_AES_CCM, Shape::Ccm, KEYS, SIZES, true,
+        message: MessageShape::Ccm,
+        wrap_needs: Switch::CallerNonceWrap,
+    cipher: |key, params, direction| aes_ccm(key, params, direction, false),
+    wrap: |key, params, plain| run(aes_ccm(Arc::clone(key), params, Direction::Encrypt, true)?, plain),
+    unwrap: |key, params, wrapped| {
+        run(aes_ccm(Arc::clone(key), params, Direction::Decrypt, true)?, wrapped)
+    }),
+    // GMAC is approved under nonces that the token makes; here the caller chooses them.
+    row!(CKM_AES_GMAC, Shape::Gcm, KEYS, SIZES, false,
+        sign: gmac,
+        verify: |key, params| Ok(Box::new(MacVerify(gmac(key, params)?)))),
+];

@@ -1,0 +1,216 @@
+//! Which mechanisms, parameters, keys and new objects FIPS 140-3 approves. Slots with `approved_only` refuse all
+//! others, and C_GetSessionValidationFlags reports it in the `fips` build.
+//!
+//! Each mechanism's row says whether the mechanism is approved at all. The rest is here: SP 800-131A, 800-38D,
+//! 800-56A/B/C, 800-108, 800-132, 800-135, FIPS 186-5 and 203 to 205. In the `fips` build, approval also requires that
+//! AWS-LC's FIPS module does the computing.
+
+use super::{Key, Mechanism, Params, key, strength};
+use crate::mechanism::params::{Prf, TlsKeys, TlsSecret};
+use crate::object::Object;
+use cryptoki_sys::*;
+use strongroom_base::error::Error;
+use strongroom_crypto::derive::Agreement;
+use strongroom_crypto::{Curve, Edwards, Hash};
+
+/// Bits of security that a key needs to protect something new (SP 800-131A).
+const PROTECTS: u64 = 112;
+/// Bits of security that a key needs to read or verify what was protected earlier.
+const READS: u64 = 80;
+
+/// The error for something that is not approved, and the reason.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Unapproved(pub Error, pub &'static str);
+
+impl Unapproved {
+    /// The error on a slot that serves nothing else.
+    pub fn refused(self) -> Error {
+        self.0.because(format_args!("{} (the slot has `approved_only = true`)", self.1))
+    }
+}
+
+type Verdict = Result<(), Unapproved>;
+
+/// A call that is checked.
+pub struct Service<'a> {
+    pub mechanism: &'a Mechanism,
+    /// The CKA_ flag that its key needs; 0 without a key.
+    pub usage: u64,
+    pub params: &'a Params,
+    pub key: Option<&'a Key>,
+    /// CKA_KEY_TYPE of the key that the call derives.
+    pub makes: Option<u64>,
+}
+
+impl Service<'_> {
+    pub fn check(&self) -> Verdict {
+        mechanism(self.mechanism)?;
+        parameter(self.params, self.usage)?;
+        if let Some(key) = self.key {
+            self.check_key(key)?;
+        }
+        // The secret that two keys agree on is only for a KDF (SP 800-56A §5.8).
+        let raw = match self.params {
+            Params::Ecdh { kdf, .. } => kdf.is_none(),
+            _ => self.mechanism.id == CKM_DH_PKCS_DERIVE,
+        };
+        if raw && !matches!(self.makes, None | Some(CKK_GENERIC_SECRET | CKK_HKDF)) {
+            let why = "what keys agree on without a KDF is a generic secret or an HKDF key";
+            return Err(Unapproved(Error::TemplateInconsistent, why));
+        }
+        Ok(())
+    }
+
+    /// Checks the key, and what depends on it.
+    fn check_key(&self, key: &Key) -> Verdict {
+        kind(key.object()).map_err(|why| Unapproved(Error::KeyFunctionNotPermitted, why))?;
+        let bits = strength::bits(key);
+        if bits < if protects(self.usage) { PROTECTS } else { READS } {
+            return Err(Unapproved(Error::KeySizeRange, "the key is too weak for this"));
+        }
+        // FIPS 204 §5.4, FIPS 205 §10.2: the hash must be as strong as the key.
+        if protects(self.usage) && hash_strength(self.mechanism.id).is_some_and(|hash| hash < bits) {
+            return Err(Unapproved(Error::KeySizeRange, "the hash is weaker than the key"));
+        }
+        let refused = |why| Err(Unapproved(Error::MechanismParamInvalid, why));
+        match self.params {
+            // FIPS 186-5 has Ed25519, Ed25519ph, Ed448 and Ed448ph, but no Ed25519ctx.
+            Params::Eddsa { prehash: false, context } if key.size() == 255 && !context.is_empty() => {
+                refused("Ed25519 takes no context unless it hashes first")
+            }
+            Params::SignContext { deterministic: true, .. }
+                if strongroom_crypto::IS_FIPS_BUILD
+                    && key.key_type() == Some(CKK_ML_DSA)
+                    && protects(self.usage) =>
+            {
+                refused("the FIPS module makes no deterministic ML-DSA signatures")
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Whether this use of a key protects something new, or makes a key that does.
+fn protects(usage: u64) -> bool {
+    matches!(usage, CKA_ENCRYPT | CKA_SIGN | CKA_SIGN_RECOVER | CKA_WRAP | CKA_DERIVE | CKA_ENCAPSULATE)
+}
+
+/// Whether a mechanism is approved at all, whatever its key and parameter.
+pub fn mechanism(row: &Mechanism) -> Verdict {
+    if !row.approved {
+        return Err(Unapproved(Error::MechanismInvalid, "the mechanism is not FIPS-approved"));
+    }
+    let outside = |kind: &u64| matches!(*kind, CKK_SLH_DSA | CKK_HSS);
+    // CKM_PUB_KEY_FROM_PRIV_KEY computes nothing, so it does not need the module.
+    let outside = row.public_half.is_none() && row.keys.iter().any(outside)
+        || matches!(row.id, CKM_HASH_ML_DSA_SHAKE128 | CKM_HASH_ML_DSA_SHAKE256 | CKM_RSA_X9_31_KEY_PAIR_GEN);
+    if strongroom_crypto::IS_FIPS_BUILD && outside {
+        return Err(Unapproved(Error::MechanismInvalid, "the FIPS module has no such mechanism"));
+    }
+    Ok(())
+}
+
+/// Collision resistance, in bits, of the hash that a HashML-DSA or HashSLH-DSA mechanism uses.
+fn hash_strength(mechanism: u64) -> Option<u64> {
+    Some(match mechanism {
+        CKM_HASH_ML_DSA_SHA256 | CKM_HASH_ML_DSA_SHA3_256 | CKM_HASH_ML_DSA_SHAKE128 => 128,
+        CKM_HASH_SLH_DSA_SHA256 | CKM_HASH_SLH_DSA_SHA3_256 | CKM_HASH_SLH_DSA_SHAKE128 => 128,
+        CKM_HASH_ML_DSA_SHA384 | CKM_HASH_ML_DSA_SHA3_384 => 192,
+        CKM_HASH_SLH_DSA_SHA384 | CKM_HASH_SLH_DSA_SHA3_384 => 192,
+        _ => return None,
+    })
+}
+
+/// SHA-1 is still approved for everything but new signatures.
+fn makes_keys(hash: Hash) -> bool {
+    hash.is_nist() || hash == Hash::Sha1
+}
+
+/// SP 800-135 §4.2.2.
+fn makes_tls_keys(hash: Hash) -> bool {
+    matches!(hash, Hash::Sha256 | Hash::Sha384 | Hash::Sha512)
+}
+
+/// Checks a parameter, whatever the key.
+fn parameter(params: &Params, usage: u64) -> Verdict {
+    let new = protects(usage);
+    let (right, why) = match params {
+        Params::MacLength(length) => (*length >= 4, "a MAC has 32 bits at least"),
+        Params::Pss { hash, mgf, .. } if new && !(hash.is_nist() && mgf.is_nist()) => {
+            (false, "signatures are made with SHA-2 and SHA-3")
+        }
+        Params::Pss { hash, salt_length, .. } => {
+            (*salt_length <= hash.length(), "the salt is longer than the hash")
+        }
+        Params::Oaep { hash, mgf, .. } | Params::RsaAes { hash, mgf, .. } => {
+            (makes_keys(*hash) && makes_keys(*mgf), "this hash is not approved")
+        }
+        // IG C.H: the module must make the nonce.
+        Params::Gcm { iv, .. } if new && !iv.is_empty() && !iv.is_made() => {
+            (false, "the token makes the nonces of AES-GCM: ask with 12 zeros, or by messages")
+        }
+        Params::Gcm { tag_bits, .. } => (!new || *tag_bits >= 96, "a tag of AES-GCM has 96 bits at least"),
+        Params::EcdhAes { kdf: None, .. } => (false, "an agreed secret is no key without a KDF"),
+        Params::Ecdh { kdf: Some(kdf), .. } | Params::EcdhAes { kdf: Some(kdf), .. } => {
+            let (Agreement::X963(hash) | Agreement::OneStep(hash)) = kdf;
+            (makes_keys(*hash), "this hash is not approved")
+        }
+        Params::Hkdf { hash, .. } => (makes_keys(*hash), "this hash is not approved"),
+        Params::Kdf(kdf) => match kdf.prf {
+            Prf::Hmac(hash) => (makes_keys(hash), "this hash is not approved"),
+            _ => return Ok(()),
+        },
+        // SP 800-135 §4.1 has IKE only with HMAC.
+        Params::Ike(ike) => match ike.prf {
+            Prf::Hmac(hash) => (makes_keys(hash), "this hash is not approved"),
+            _ => (false, "IKE derives by HMAC"),
+        },
+        Params::TlsSecret(TlsSecret { hash, .. })
+        | Params::TlsKeys(TlsKeys { hash, .. })
+        | Params::TlsMac { hash, .. } => {
+            (makes_tls_keys(*hash), "TLS 1.2 derives by SHA-256, SHA-384 and SHA-512")
+        }
+        Params::Pbkdf2 { hash, password, salt, iterations } => (
+            makes_keys(*hash) && password.len() >= 14 && salt.len() >= 16 && *iterations >= 1000,
+            "PBKDF2 takes 14 bytes of password, 16 of salt and 1000 iterations at least",
+        ),
+        _ => return Ok(()),
+    };
+    if right { Ok(()) } else { Err(Unapproved(Error::MechanismParamInvalid, why)) }
+}
+
+/// The reason why a key of this type is never approved, whatever its use.
+fn kind(object: &Object) -> Result<(), &'static str> {
+    let right = match object.key_type() {
+        Some(CKK_EC) => {
+            let nist = [Curve::P224, Curve::P256, Curve::P384, Curve::P521];
+            key::curve(object).is_ok_and(|curve| nist.contains(&curve))
+        }
+        Some(CKK_EC_EDWARDS) => {
+            let curve = super::edwards::curve(object);
+            curve.is_ok_and(|curve| !strongroom_crypto::IS_FIPS_BUILD || curve == Edwards::Ed25519)
+        }
+        // The module has only XTS with AES-256: two keys, 64 bytes.
+        Some(CKK_AES_XTS) => !strongroom_crypto::IS_FIPS_BUILD || key::size(object) == 64,
+        Some(CKK_SLH_DSA | CKK_HSS) => !strongroom_crypto::IS_FIPS_BUILD,
+        Some(CKK_RSA | CKK_DH | CKK_ML_DSA | CKK_ML_KEM | CKK_AES | CKK_GENERIC_SECRET | CKK_HKDF) => true,
+        Some(CKK_SHA_1_HMAC | CKK_SHA224_HMAC | CKK_SHA256_HMAC | CKK_SHA384_HMAC | CKK_SHA512_HMAC) => true,
+        Some(CKK_SHA512_224_HMAC | CKK_SHA512_256_HMAC) => true,
+        Some(CKK_SHA3_224_HMAC | CKK_SHA3_256_HMAC | CKK_SHA3_384_HMAC | CKK_SHA3_512_HMAC) => true,
+        _ => false,
+    };
+    if right { Ok(()) } else { Err("the key is of no FIPS-approved kind") }
+}
+
+/// Whether an object may be created. Public keys may be as weak as the old signatures that they verify.
+pub fn object(object: &Object) -> Verdict {
+    if object.key_type().is_none() {
+        return Ok(());
+    }
+    kind(object).map_err(|why| Unapproved(Error::AttributeValueInvalid, why))?;
+    let least = if object.class() == CKO_PUBLIC_KEY { READS } else { PROTECTS };
+    if strength::of(object) < least {
+        return Err(Unapproved(Error::KeySizeRange, "the key is too weak"));
+    }
+    Ok(())
+}

@@ -1,0 +1,110 @@
+//! AWS CloudHSM's own mechanism numbers, for programs written for it (`include/strongroom.h`). Most are second numbers
+//! of standard mechanisms. Two mechanisms differ from the standard: AES-GCM puts the IV, which the token makes, before
+//! the ciphertext, and SP 800-108 has a parameter of its own.
+
+use super::aes::{wrap_filled_more, wrap_key_plain, wrap_padded, wrap_plain};
+use super::kdf::{BASES, SIZES, sp800_108_of_any};
+use super::operation::{Whole, run};
+use super::{Key, Mechanism, Params, Shape, Transform, UNUSED, edwards, ml_dsa};
+use cryptoki_sys::*;
+use std::sync::Arc;
+use strongroom_base::error::{Error, Result};
+use strongroom_crypto::sp800_108::Mode;
+use strongroom_crypto::{Direction, random};
+
+const IV: usize = 12;
+
+pub(super) const KEY_WRAP_NO_PAD: u64 = CKM_VENDOR_DEFINED | 0x2109;
+
+/// IV || ciphertext || tag. The parameter has no IV: the token makes a random one for each encryption.
+fn gcm(key: Arc<Key>, params: Params, direction: Direction) -> Result<Box<dyn Transform>> {
+    let Params::Gcm { iv, aad, tag_bits } = params else { return Err(Error::MechanismParamInvalid) };
+    if !iv.is_empty() || !matches!(tag_bits, 96 | 104 | 112 | 120 | 128) {
+        return Err(Error::MechanismParamInvalid);
+    }
+    let tag = tag_bits / 8;
+    Ok(match direction {
+        Direction::Encrypt => Box::new(Whole::new(
+            move |input| IV + input + tag,
+            move |input, out| {
+                let length = IV + input.len() + tag;
+                let (iv, sealed) = out[..length].split_at_mut(IV);
+                key.count_nonce()?;
+                random::fill(iv)?;
+                key.gcm()?.seal(iv, &aad, tag, input, sealed)?;
+                Ok(length)
+            },
+        )),
+        Direction::Decrypt => Box::new(Whole::new(
+            move |input| input.saturating_sub(IV + tag),
+            move |input, out| {
+                let length = input.len().checked_sub(IV + tag).ok_or(Error::EncryptedDataLenRange)?;
+                let (iv, sealed) = input.split_at(IV);
+                key.gcm()?.open(iv, &aad, tag, sealed, &mut out[..length])?;
+                Ok(length)
+            },
+        )),
+    })
+}
+
+macro_rules! wrapping {
+    ($id:expr, $name:literal, $params:expr, $cipher:ident) => {
+        Mechanism {
+            id: CKM_VENDOR_DEFINED as u64 | $id,
+            name: $name,
+            params: $params,
+            keys: &[CKK_AES],
+            sizes: (16, 32),
+            approved: true,
+            cipher: Some($cipher),
+            wrap: Some(|key, params, plain| {
+                run($cipher(Arc::clone(key), params, Direction::Encrypt)?, plain)
+            }),
+            unwrap: Some(|key, params, wrapped| {
+                run($cipher(Arc::clone(key), params, Direction::Decrypt)?, wrapped)
+            }),
+            ..UNUSED
+        }
+    };
+}
+
+pub const ROWS: &[Mechanism] = &[
+    wrapping!(0x1087, "CKM_CLOUDHSM_AES_GCM", Shape::Gcm, gcm),
+    Mechanism {
+        id: KEY_WRAP_NO_PAD,
+        wrap: Some(wrap_key_plain),
+        ..wrapping!(0x2109, "CKM_CLOUDHSM_AES_KEY_WRAP_NO_PAD", Shape::OptionalIv(8), wrap_plain)
+    },
+    wrapping!(0x210a, "CKM_CLOUDHSM_AES_KEY_WRAP_PKCS5_PAD", Shape::OptionalIv(8), wrap_filled_more),
+    wrapping!(0x216f, "CKM_CLOUDHSM_AES_KEY_WRAP_ZERO_PAD", Shape::OptionalIv(4), wrap_padded),
+    Mechanism {
+        id: CKM_VENDOR_DEFINED | 0x1057,
+        name: "CKM_CLOUDHSM_EDDSA",
+        params: Shape::Eddsa,
+        keys: edwards::KEYS,
+        sizes: edwards::SIZES,
+        approved: true,
+        sign: Some(edwards::sign),
+        verify: Some(edwards::verify),
+        ..UNUSED
+    },
+    Mechanism {
+        id: CKM_VENDOR_DEFINED | 0x1c,
+        name: "CKM_CLOUDHSM_ML_DSA_KEY_PAIR_GEN",
+        keys: ml_dsa::KEYS,
+        sizes: ml_dsa::SIZES,
+        approved: true,
+        generate_pair: Some(ml_dsa::generate_pair),
+        ..UNUSED
+    },
+    Mechanism {
+        id: CKM_VENDOR_DEFINED | 1,
+        name: "CKM_CLOUDHSM_SP800_108_COUNTER_KDF",
+        params: Shape::CloudHsmKdf,
+        keys: BASES,
+        sizes: SIZES,
+        approved: true,
+        derive: Some(|key, params, length| sp800_108_of_any(key, params, length, |_| Mode::Counter)),
+        ..UNUSED
+    },
+];

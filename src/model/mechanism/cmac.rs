@@ -1,0 +1,161 @@
+//! AES-CMAC (PKCS#11 3.2 §6.14; SP 800-38B), with a way to save a running one, which no library has.
+//!
+//! A CMAC is a chain of encryptions, so the data before the last block matters only through the chain's value. One
+//! block can stand for all that data: the block that encrypts to this value. Two decryptions compute it from the MAC of
+//! the data so far. A saved state is this block and the last one, and goes on as if these two were the whole message.
+//! the whole message.
+
+use super::{Key, Params, Transform};
+use std::sync::Arc;
+use strongroom_base::error::{Error, Result};
+use strongroom_crypto::aes::{BlockCipher, Cmac};
+use strongroom_crypto::resumable::Resumable;
+use strongroom_crypto::{Direction, Mode};
+use zeroize::Zeroizing;
+
+const BLOCK: usize = 16;
+type Block = Zeroizing<[u8; BLOCK]>;
+
+struct Mac {
+    key: Arc<Key>,
+    state: Cmac,
+    length: usize,
+    /// The last bytes that came: a whole block, or the beginning of one.
+    last: Block,
+    held: usize,
+    /// Whether anything came before `last`.
+    more: bool,
+}
+
+impl Mac {
+    fn remember(&mut self, input: &[u8]) {
+        let all = self.held + input.len();
+        let held = if all == 0 { 0 } else { (all - 1) % BLOCK + 1 };
+        match input.len().checked_sub(held) {
+            Some(start) => self.last[..held].copy_from_slice(&input[start..]),
+            None => self.last[self.held..all].copy_from_slice(input),
+        }
+        (self.held, self.more) = (held, self.more || all > held);
+    }
+
+    fn run(&self, direction: Direction, block: &mut Block) -> Result<()> {
+        let input = block.clone();
+        BlockCipher::new(Mode::Ecb, direction, self.key.value(), &[])?.update(&input[..], &mut block[..])
+    }
+
+    /// The block that stands for all data before the last block. Uses up the running state.
+    fn before(&mut self) -> Result<Block> {
+        let mut subkey = Block::default();
+        self.run(Direction::Encrypt, &mut subkey)?;
+        let mut last = self.last.clone();
+        last[self.held..].fill(0);
+        if let Some(end) = last.get_mut(self.held) {
+            *end = 0x80;
+            subkey = doubled(&subkey);
+        }
+        let (subkey, mut block) = (doubled(&subkey), Zeroizing::new(self.state.finish()?));
+        self.run(Direction::Decrypt, &mut block)?;
+        block.iter_mut().zip(&last[..]).zip(&subkey[..]).for_each(|((byte, last), key)| *byte ^= last ^ key);
+        self.run(Direction::Decrypt, &mut block)?;
+        Ok(block)
+    }
+}
+
+/// Times two in the field of SP 800-38B §6.1.
+fn doubled(block: &Block) -> Block {
+    let number = u128::from_be_bytes(**block);
+    Zeroizing::new(((number << 1) ^ (0x87 * (number >> 127))).to_be_bytes())
+}
+
+impl Transform for Mac {
+    fn update(&mut self, input: &[u8], _: &mut [u8]) -> Result<usize> {
+        self.remember(input);
+        self.state.update(input).map(|()| 0)
+    }
+    fn finish_length(&self) -> usize {
+        self.length
+    }
+    fn finish(&mut self, out: &mut [u8]) -> Result<usize> {
+        out[..self.length].copy_from_slice(&self.state.finish()?[..self.length]);
+        Ok(self.length)
+    }
+    fn one_shot(&mut self, input: &[u8], out: &mut [u8]) -> Result<usize> {
+        self.state.update(input)?;
+        self.finish(out)
+    }
+    fn resumable(&mut self) -> Option<&mut dyn Resumable> {
+        Some(self)
+    }
+}
+
+impl Resumable for Mac {
+    fn save(&mut self) -> Result<Zeroizing<Vec<u8>>> {
+        let mut saved = Zeroizing::new(Vec::with_capacity(2 * BLOCK));
+        if self.more {
+            saved.extend_from_slice(&self.before()?[..]);
+        }
+        saved.extend_from_slice(&self.last[..self.held]);
+        self.load(&saved)?;
+        Ok(saved)
+    }
+
+    fn load(&mut self, saved: &[u8]) -> Result<()> {
+        if saved.len() > 2 * BLOCK {
+            return Err(Error::SavedStateInvalid);
+        }
+        (self.state, self.held, self.more) = (Cmac::new(self.key.value())?, 0, false);
+        self.update(saved, &mut []).map(drop)
+    }
+}
+
+/// `cut`: the parameter gives the MAC's length.
+pub(super) fn cmac(key: Arc<Key>, params: Params, cut: bool) -> Result<Box<dyn Transform>> {
+    let length = match params {
+        Params::None if !cut => BLOCK,
+        Params::MacLength(length) if cut && (1..=BLOCK).contains(&length) => length,
+        _ => return Err(Error::MechanismParamInvalid),
+    };
+    let (state, last) = (Cmac::new(key.value())?, Block::default());
+    Ok(Box::new(Mac { key, state, length, last, held: 0, more: false }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::object::{Object, Value};
+    use cryptoki_sys::*;
+
+    #[test]
+    fn a_saved_cmac_goes_on_at_every_length() {
+        let data: Vec<u8> = (0..70).collect();
+        for size in [16, 24, 32] {
+            let value = (CKA_VALUE, Value::Secret(vec![7; size].into()));
+            let key = Arc::new(Key::new(Object::new(vec![value])));
+            let start = || cmac(Arc::clone(&key), Params::None, false).unwrap();
+            let mut whole = [0; BLOCK];
+            start().one_shot(&data, &mut whole).unwrap();
+            for cut in 0..=data.len() {
+                // What came, in one part and in several.
+                for part in [1, 5, 16, 70] {
+                    let (mut first, mut second) = (start(), start());
+                    for part in data[..cut].chunks(part) {
+                        first.update(part, &mut []).unwrap();
+                    }
+                    let saved = first.resumable().unwrap().save().unwrap();
+                    assert!(saved.len() <= 2 * BLOCK);
+                    second.resumable().unwrap().load(&saved).unwrap();
+                    for mut state in [first, second] {
+                        // Saved once more on the way.
+                        let again = state.resumable().unwrap().save().unwrap();
+                        assert_eq!(again, saved);
+                        state.update(&data[cut..], &mut []).unwrap();
+                        let mut mac = [0; BLOCK];
+                        state.finish(&mut mac).unwrap();
+                        assert_eq!(mac, whole, "{size} bytes of key, cut at {cut}, parts of {part}");
+                    }
+                }
+            }
+            assert!(start().resumable().unwrap().load(&[0; 33]).is_err());
+        }
+    }
+}

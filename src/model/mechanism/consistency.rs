@@ -1,0 +1,51 @@
+//! The pairwise consistency test that FIPS 140-3 wants of a new key pair (IG 10.3.A): one half must accept what the
+//! other makes. AWS-LC's FIPS module does it for RSA and EC by itself. Here it is done for every type of key, and only
+//! in the `fips` build, because it costs as much as two uses of the pair.
+
+use super::{Key, Mechanism, Params, find};
+use crate::object::Object;
+use cryptoki_sys::*;
+use std::sync::Arc;
+use strongroom_base::error::{Error, Result};
+
+/// `DeviceError` for halves that do not belong together: such a pair must not be used.
+pub fn check(public: &Object, private: &Object) -> Result<()> {
+    let by = match private.key_type() {
+        Some(CKK_RSA) => CKM_SHA256_RSA_PKCS,
+        Some(CKK_EC) => CKM_ECDSA_SHA256,
+        Some(CKK_EC_EDWARDS) => CKM_EDDSA,
+        Some(CKK_ML_DSA) => CKM_ML_DSA,
+        Some(CKK_SLH_DSA) => CKM_SLH_DSA,
+        Some(CKK_ML_KEM) => CKM_ML_KEM,
+        // Keys that only agree on secrets. Each half has the public value, computed from the private one separately.
+        _ => {
+            let [one, other] = [public, private].map(|half| half.bytes(CKA_PUBLIC_KEY_INFO));
+            return if one == other { Ok(()) } else { Err(Error::DeviceError) };
+        }
+    };
+    let [public, private] = [public, private].map(|half| Arc::new(Key::new(half.clone())));
+    let row = find(by)?;
+    let together =
+        if row.encapsulate.is_some() { agrees(row, &public, &private) } else { signs(row, public, private) };
+    together.map_err(|error| Error::DeviceError.because(format_args!("a new pair is not one: {error}")))
+}
+
+fn signs(row: &Mechanism, public: Arc<Key>, private: Arc<Key>) -> Result<()> {
+    let (sign, verify) = row.sign.zip(row.verify).ok_or(Error::GeneralError)?;
+    let mut signing = sign(private, Params::None)?;
+    let mut signature = vec![0; signing.one_shot_length(MESSAGE.len())];
+    let length = signing.one_shot(MESSAGE, &mut signature)?;
+    verify(public, Params::None)?.one_shot(MESSAGE, &signature[..length])
+}
+
+const MESSAGE: &[u8] = b"pairwise consistency";
+
+fn agrees(row: &Mechanism, public: &Arc<Key>, private: &Arc<Key>) -> Result<()> {
+    let (encapsulate, decapsulate) = row.encapsulate.zip(row.decapsulate).ok_or(Error::GeneralError)?;
+    let (ciphertext, secret) = encapsulate(public, Params::None)?;
+    if decapsulate(private, Params::None, &ciphertext)? == secret {
+        Ok(())
+    } else {
+        Err(Error::FunctionFailed)
+    }
+}

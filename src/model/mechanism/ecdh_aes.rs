@@ -1,0 +1,99 @@
+//! Wraps a key of any size under an elliptic-curve key (PKCS#11 3.2 §6.3.23 to §6.3.25). A new pair on the same curve
+//! agrees with that key on an AES key, which wraps (RFC 5649). The new pair's public point stands before the wrapped
+//! key: bare, or in an OCTET STRING for CKM_ECDH_COF_AES_KEY_WRAP.
+
+use super::import::{plain_octets, point_octets};
+use super::{Key, Mechanism, Params, Shape, montgomery, row};
+use cryptoki_sys::*;
+use std::sync::Arc;
+use strongroom_base::error::{Error, Result};
+use strongroom_crypto::der::{self, OCTET_STRING, Reader};
+use strongroom_crypto::{Secret, aes, ec};
+
+const ANY: &[u64] = &[CKK_EC, CKK_EC_MONTGOMERY];
+const SIZES: (u64, u64) = (224, 521);
+
+/// Bytes of a point as it stands before a wrapped key.
+fn point_length(key: &Key) -> Result<usize> {
+    match key.key_type() {
+        Some(CKK_EC_MONTGOMERY) => Ok(montgomery::curve(key.object())?.length()),
+        _ => Ok(1 + 2 * key.curve()?.field_length()),
+    }
+}
+
+/// The public point of a new pair, and the secret on which the pair agrees with a public key.
+fn fresh(key: &Key) -> Result<(Vec<u8>, Secret)> {
+    if key.class() != CKO_PUBLIC_KEY {
+        return Err(Error::KeyTypeInconsistent);
+    }
+    let point = key.object().bytes(CKA_EC_POINT);
+    if key.key_type() == Some(CKK_EC_MONTGOMERY) {
+        let curve = montgomery::curve(key.object())?;
+        let private = Secret::random(curve.length())?;
+        return Ok((curve.public(&private)?, curve.agree(&private, plain_octets(curve.length(), point)?)?));
+    }
+    let curve = key.curve()?;
+    let private = ec::PrivateKey::new(curve, &ec::PrivateKey::generate(curve)?)?;
+    Ok((private.public_point()?, private.agree(point_octets(curve, point)?)?))
+}
+
+/// The intermediate AES key. Without a KDF, the shared secret must have exactly its length: implementations differ in
+/// which end of a longer one they take.
+fn between(params: Params, secret: &Secret) -> Result<Secret> {
+    let Params::EcdhAes { key_bits: bits @ (128 | 192 | 256), kdf, shared } = params else {
+        return Err(Error::MechanismParamInvalid);
+    };
+    match kdf {
+        Some(kdf) => Ok(kdf.derive(secret, &shared, Some(bits / 8))),
+        None if shared.is_empty() && secret.len() == bits / 8 => Ok(secret.clone()),
+        None => Err(Error::MechanismParamInvalid),
+    }
+}
+
+fn wrap(key: &Arc<Key>, params: Params, plain: &[u8]) -> Result<Secret> {
+    let (point, secret) = fresh(key)?;
+    let wrapped = aes::key_wrap::wrap(&between(params, &secret)?, true, plain)?;
+    Ok(Secret::from([&point[..], &wrapped].concat()))
+}
+
+fn wrap_after_octets(key: &Arc<Key>, params: Params, plain: &[u8]) -> Result<Secret> {
+    let plainly = wrap(key, params, plain)?;
+    let (point, wrapped) = plainly.split_at(point_length(key)?);
+    Ok(Secret::from([&der::element(OCTET_STRING, &[point]), wrapped].concat()))
+}
+
+fn unwrap(key: &Arc<Key>, params: Params, wrapped: &[u8]) -> Result<Secret> {
+    let parts = wrapped.split_at_checked(point_length(key)?);
+    let (point, wrapped) = parts.ok_or(Error::EncryptedDataLenRange)?;
+    open(key, params, point, wrapped)
+}
+
+fn unwrap_after_octets(key: &Arc<Key>, params: Params, wrapped: &[u8]) -> Result<Secret> {
+    let mut reader = Reader::new(wrapped);
+    let point = reader.take(OCTET_STRING).ok_or(Error::EncryptedDataInvalid)?;
+    open(key, params, point, reader.rest())
+}
+
+/// All that can be wrong inside gives one error: showing which step failed would be an oracle.
+fn open(key: &Arc<Key>, params: Params, point: &[u8], wrapped: &[u8]) -> Result<Secret> {
+    if key.class() != CKO_PRIVATE_KEY {
+        return Err(Error::KeyTypeInconsistent);
+    }
+    if wrapped.len() < 16 || !wrapped.len().is_multiple_of(8) {
+        return Err(Error::EncryptedDataLenRange);
+    }
+    let secret = match key.key_type() {
+        Some(CKK_EC_MONTGOMERY) => montgomery::agree(key, point),
+        _ => key.ec_private()?.agree(point),
+    };
+    let between = between(params, &secret.map_err(|_| Error::EncryptedDataInvalid)?)?;
+    aes::key_wrap::unwrap(&between, true, wrapped).map_err(|_| Error::EncryptedDataInvalid)
+}
+
+pub const ROWS: &[Mechanism] = &[
+    row!(CKM_ECDH_AES_KEY_WRAP, Shape::EcdhAes, ANY, SIZES, true, wrap: wrap, unwrap: unwrap),
+    row!(CKM_ECDH_COF_AES_KEY_WRAP, Shape::EcdhAes, &[CKK_EC], SIZES, true,
+        wrap: wrap_after_octets, unwrap: unwrap_after_octets),
+    row!(CKM_ECDH_X_AES_KEY_WRAP, Shape::EcdhAes, &[CKK_EC_MONTGOMERY], (255, 448), false,
+        wrap: wrap, unwrap: unwrap),
+];

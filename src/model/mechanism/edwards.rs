@@ -1,0 +1,104 @@
+//! Ed25519 and Ed448 (PKCS#11 3.2 §6.3, RFC 8032). CKM_EDDSA is pure without a parameter, or with phFlag false and no
+//! context. With a context it is Ed25519ctx, or Ed448 in that context; with phFlag it is Ed25519ph or Ed448ph.
+
+use super::import::{beside_point, pair, plain_octets, public_half, unknown_curve};
+use super::operation::{Whole, WholeVerify};
+use super::{Key, Material, Mechanism, Params, Shape, Transform, Verifier, row};
+use crate::object::{Object, Value};
+use cryptoki_sys::*;
+use std::sync::Arc;
+use strongroom_base::error::{Error, Result};
+use strongroom_crypto::edwards::{PrivateKey, PublicKey};
+use strongroom_crypto::{EdScheme, Edwards, Secret};
+
+pub(super) const KEYS: &[u64] = &[CKK_EC_EDWARDS];
+pub(super) const SIZES: (u64, u64) = (255, 448);
+
+/// The curve of an Edwards key's CKA_EC_PARAMS.
+pub(super) fn curve(object: &Object) -> Result<Edwards> {
+    let params = object.bytes(CKA_EC_PARAMS);
+    Edwards::from_params(params).ok_or_else(|| unknown_curve(params))
+}
+
+fn scheme(curve: Edwards, params: Params) -> Result<EdScheme> {
+    match params {
+        Params::None => Ok(EdScheme::Pure),
+        Params::Eddsa { prehash: false, context } if context.is_empty() => Ok(EdScheme::Pure),
+        Params::Eddsa { context, .. } if context.len() > 255 => Err(Error::MechanismParamInvalid),
+        Params::Eddsa { prehash: true, context } => Ok(EdScheme::Prehash(context)),
+        // The portable implementation has no Ed25519ctx, but reports this only when it signs, which is too late.
+        Params::Eddsa { context, .. } if strongroom_crypto::HAS_AWS_LC || curve == Edwards::Ed448 => {
+            Ok(EdScheme::Context(context))
+        }
+        _ => Err(Error::MechanismParamInvalid),
+    }
+}
+
+fn private_material(curve: Edwards, seed: Secret) -> Result<Material> {
+    let mut material = public_half(curve.oid_der(), &PrivateKey::new(curve, &seed)?.public());
+    material.push((CKA_VALUE, Value::Secret(seed)));
+    Ok(material)
+}
+
+/// Checks an imported key, and returns the attributes that follow from it.
+pub(super) fn examine(object: &Object) -> Result<Material> {
+    let curve = curve(object)?;
+    if object.class() == CKO_PUBLIC_KEY {
+        let point = plain_octets(curve.length(), object.bytes(CKA_EC_POINT))?;
+        PublicKey::new(curve, point)?;
+        return Ok(public_half(curve.oid_der(), point));
+    }
+    let material = private_material(curve, Secret::from(object.bytes(CKA_VALUE)))?;
+    beside_point(object, curve.length(), material)
+}
+
+/// The attributes of an unwrapped private key.
+pub(super) fn unwrapped(curve: Edwards, seed: Secret) -> Result<Material> {
+    let mut material = private_material(curve, seed)?;
+    material.push((CKA_EC_PARAMS, Value::Bytes(curve.oid_der().to_vec())));
+    Ok(material)
+}
+
+pub(super) fn public_key(object: &Object) -> Result<PublicKey> {
+    let curve = curve(object)?;
+    PublicKey::new(curve, plain_octets(curve.length(), object.bytes(CKA_EC_POINT))?)
+}
+
+fn generate_pair(params: Params, public: &Object, _: &Object) -> Result<(Material, Material)> {
+    let curve = curve(public)?;
+    if scheme(curve, params)? != EdScheme::Pure {
+        return Err(Error::MechanismParamInvalid);
+    }
+    Ok(pair(public, private_material(curve, PrivateKey::generate(curve)?)?))
+}
+
+fn of(key: &Key, params: Params) -> Result<(usize, EdScheme)> {
+    let curve = curve(key.object()).map_err(|_| Error::KeyTypeInconsistent)?;
+    Ok((curve.signature_length(), scheme(curve, params)?))
+}
+
+pub(super) fn sign(key: Arc<Key>, params: Params) -> Result<Box<dyn Transform>> {
+    key.ed_private()?;
+    let (length, scheme) = of(&key, params)?;
+    Ok(Box::new(Whole::new(
+        move |_| length,
+        move |data, out| {
+            key.ed_private()?.sign_as(&scheme, data, &mut out[..length])?;
+            Ok(length)
+        },
+    )))
+}
+
+pub(super) fn verify(key: Arc<Key>, params: Params) -> Result<Box<dyn Verifier>> {
+    key.ed_public()?;
+    let (_, scheme) = of(&key, params)?;
+    Ok(Box::new(WholeVerify::new(move |data, signature| {
+        key.ed_public()?.verify_as(&scheme, data, signature)
+    })))
+}
+
+pub const ROWS: &[Mechanism] = &[
+    row!(CKM_EC_EDWARDS_KEY_PAIR_GEN, Shape::None, KEYS, SIZES, true, generate_pair: generate_pair),
+    // This row also generates: GnuTLS before 3.8 asks for Ed25519 keys by the mechanism that signs.
+    row!(CKM_EDDSA, Shape::Eddsa, KEYS, SIZES, true, generate_pair: generate_pair, sign: sign, verify: verify),
+];

@@ -1,0 +1,225 @@
+//! AES-GCM (PKCS#11 3.2 §6.13.4).
+
+use super::operation::collect;
+use super::params::Iv;
+use super::{Key, Params, Transform};
+use std::sync::Arc;
+use strongroom_base::error::{Error, Result};
+use strongroom_crypto::aes::GcmStream;
+use strongroom_crypto::{Direction, Hash, Secret};
+use subtle::ConstantTimeEq;
+use zeroize::Zeroizing;
+
+/// A GCM encryption. A first message that comes whole is encrypted by the prepared key; one that comes in parts, and
+/// every later message, goes through `stream`.
+struct GcmSeal {
+    key: Arc<Key>,
+    iv: Iv,
+    aad: Vec<u8>,
+    tag_length: usize,
+    /// Kept from one message to the next.
+    stream: Option<GcmStream>,
+    /// The stream is at work on this message.
+    begun: bool,
+    /// This is not the first message.
+    again: bool,
+}
+
+impl GcmSeal {
+    fn stream(&mut self) -> Result<&mut GcmStream> {
+        let key = self.key.gcm()?;
+        match &mut self.stream {
+            Some(_) if self.begun => {}
+            Some(stream) => key.restart_seal(stream, &self.iv, &self.aad)?,
+            none => *none = Some(key.start_seal(&self.iv, &self.aad)?),
+        }
+        self.begun = true;
+        self.stream.as_mut().ok_or(Error::GeneralError)
+    }
+}
+
+impl Transform for GcmSeal {
+    fn update_length(&self, input: usize) -> usize {
+        input
+    }
+    fn update(&mut self, input: &[u8], out: &mut [u8]) -> Result<usize> {
+        self.stream()?.update(input, &mut out[..input.len()])?;
+        Ok(input.len())
+    }
+    fn finish_length(&self) -> usize {
+        self.tag_length
+    }
+    fn finish(&mut self, out: &mut [u8]) -> Result<usize> {
+        let tag = self.stream()?.tag()?;
+        out[..self.tag_length].copy_from_slice(&tag[..self.tag_length]);
+        Ok(self.tag_length)
+    }
+    fn one_shot_length(&self, input: usize) -> usize {
+        input + self.tag_length
+    }
+    fn one_shot(&mut self, input: &[u8], out: &mut [u8]) -> Result<usize> {
+        let length = input.len() + self.tag_length;
+        let out = &mut out[..length];
+        if self.again {
+            self.stream()?.seal(input, out)?;
+        } else {
+            self.key.gcm()?.seal(&self.iv, &self.aad, self.tag_length, input, out)?;
+        }
+        Ok(length)
+    }
+    fn rest(&mut self) -> bool {
+        (self.begun, self.aad) = (false, Vec::new());
+        true
+    }
+    fn restart(&mut self, params: &mut Params) -> bool {
+        let Params::Gcm { iv, aad, tag_bits } = params else { return false };
+        if check_gcm(iv, *tag_bits).is_err() || iv.is_blank() {
+            return false;
+        }
+        self.iv.set(iv);
+        self.aad = std::mem::take(aad);
+        self.tag_length = *tag_bits / 8;
+        self.again = true;
+        true
+    }
+}
+
+pub(super) fn check_gcm(iv: &Iv, tag_bits: usize) -> Result<()> {
+    if iv.is_empty() || !matches!(tag_bits, 32 | 64 | 96 | 104 | 112 | 120 | 128) {
+        return Err(Error::MechanismParamInvalid);
+    }
+    Ok(())
+}
+
+/// A GCM decryption. It gives nothing before the tag is verified, so it either collects its parts, or takes the data
+/// twice.
+struct GcmOpen {
+    key: Arc<Key>,
+    iv: Iv,
+    aad: Vec<u8>,
+    tag_length: usize,
+    parts: Zeroizing<Vec<u8>>,
+    twice: Option<Box<Twice>>,
+}
+
+/// A decryption that takes the same parts twice: first it verifies them, then it gives what is in them.
+struct Twice {
+    /// Encrypts zeros, which gives what the data was combined with.
+    stream: GcmStream,
+    /// Encrypts the plaintext again, which gives the tag.
+    again: GcmStream,
+    /// The hashes of the parts, as they were the first time.
+    hashes: Vec<Vec<u8>>,
+    /// How many parts came the second time.
+    given: usize,
+    is_right: bool,
+}
+
+impl Twice {
+    fn new(key: &Key, iv: &Iv, aad: &[u8]) -> Result<Twice> {
+        let (stream, again) = (key.gcm()?.start_seal(iv, aad)?, key.gcm()?.start_seal(iv, aad)?);
+        Ok(Twice { stream, again, hashes: Vec::new(), given: 0, is_right: false })
+    }
+
+    fn decrypt(&mut self, part: &[u8], out: &mut [u8]) -> Result<()> {
+        const ZEROS: [u8; 1 << 14] = [0; 1 << 14];
+        for (sealed, out) in part.chunks(ZEROS.len()).zip(out.chunks_mut(ZEROS.len())) {
+            self.stream.update(&ZEROS[..sealed.len()], out)?;
+            out.iter_mut().zip(sealed).for_each(|(out, sealed)| *out ^= sealed);
+        }
+        Ok(())
+    }
+
+    fn check(&mut self, part: &[u8]) -> Result<()> {
+        let (mut plain, mut sealed) = (Secret::zeroed(part.len()), vec![0; part.len()]);
+        self.decrypt(part, &mut plain)?;
+        self.again.update(&plain, &mut sealed)?;
+        self.hashes.push(Hash::Sha256.digest(part));
+        Ok(())
+    }
+
+    fn give(&mut self, part: &[u8], out: &mut [u8]) -> Result<()> {
+        let is_same = self.hashes.get(self.given).is_some_and(|hash| *hash == Hash::Sha256.digest(part));
+        if !(self.is_right && is_same) {
+            return Err(Error::EncryptedDataInvalid);
+        }
+        self.given += 1;
+        self.decrypt(part, out)
+    }
+}
+
+impl Transform for GcmOpen {
+    fn update_length(&self, input: usize) -> usize {
+        if self.twice.is_some() { input } else { 0 }
+    }
+    fn update(&mut self, input: &[u8], out: &mut [u8]) -> Result<usize> {
+        match &mut self.twice {
+            Some(twice) => twice.give(input, &mut out[..input.len()]).map(|()| input.len()),
+            None => collect(&mut self.parts, input).map(|()| 0),
+        }
+    }
+    fn finish_length(&self) -> usize {
+        self.one_shot_length(self.parts.len())
+    }
+    fn finish(&mut self, out: &mut [u8]) -> Result<usize> {
+        match &self.twice {
+            Some(twice) if twice.given == twice.hashes.len() => Ok(0),
+            Some(_) => Err(Error::EncryptedDataLenRange),
+            None => {
+                let parts = std::mem::take(&mut self.parts);
+                self.one_shot(&parts, out)
+            }
+        }
+    }
+    fn one_shot_length(&self, input: usize) -> usize {
+        input.saturating_sub(self.tag_length)
+    }
+    fn one_shot(&mut self, input: &[u8], out: &mut [u8]) -> Result<usize> {
+        let length = input.len().checked_sub(self.tag_length).ok_or(Error::EncryptedDataLenRange)?;
+        self.key.gcm()?.open(&self.iv, &self.aad, self.tag_length, input, &mut out[..length])?;
+        Ok(length)
+    }
+    fn check(&mut self, part: &[u8]) -> Result<()> {
+        if !self.parts.is_empty() || self.twice.as_ref().is_some_and(|twice| twice.is_right) {
+            return Err(Error::OperationActive);
+        }
+        if self.twice.is_none() {
+            self.twice = Some(Box::new(Twice::new(&self.key, &self.iv, &self.aad)?));
+        }
+        self.twice.as_mut().map_or(Err(Error::GeneralError), |twice| twice.check(part))
+    }
+    fn checked(&mut self, tag: &[u8]) -> Result<()> {
+        let twice = self.twice.as_mut().ok_or(Error::OperationNotInitialized)?;
+        let right = twice.again.tag()?;
+        if tag.len() != self.tag_length || !bool::from(right[..self.tag_length].ct_eq(tag)) {
+            return Err(Error::EncryptedDataInvalid);
+        }
+        self.key.gcm()?.restart_seal(&mut twice.stream, &self.iv, &self.aad)?;
+        twice.is_right = true;
+        Ok(())
+    }
+}
+
+pub(super) fn gcm(key: Arc<Key>, params: Params, direction: Direction) -> Result<Box<dyn Transform>> {
+    let Params::Gcm { iv, aad, tag_bits } = params else { return Err(Error::MechanismParamInvalid) };
+    check_gcm(&iv, tag_bits)?;
+    let tag_length = tag_bits / 8;
+    Ok(match direction {
+        Direction::Encrypt => {
+            Box::new(GcmSeal { key, iv, aad, tag_length, stream: None, begun: false, again: false })
+        }
+        Direction::Decrypt => {
+            Box::new(GcmOpen { key, iv, aad, tag_length, parts: Zeroizing::default(), twice: None })
+        }
+    })
+}
+
+/// GCM over data rather than keys. Programs written for AWS CloudHSM pass zeros where they expect the token to put an
+/// IV. If zeros were the IV, all that such a program encrypts would have the same nonce. So they serve as an IV once at
+/// most.
+pub(super) fn gcm_of_data(key: Arc<Key>, params: Params, direction: Direction) -> Result<Box<dyn Transform>> {
+    if direction == Direction::Encrypt && params.has_blank_iv() {
+        key.encrypt_under_zeros()?;
+    }
+    gcm(key, params, direction)
+}

@@ -1,0 +1,116 @@
+//! HMAC, whole or shortened (PKCS#11 3.2 §6.19 to §6.35). Keys are generic secrets, or of the key type for the hash's
+//! HMAC. With BLAKE2b it is HMAC too, as the names and the next standard's drafts say, and not BLAKE2b's keyed form.
+
+use super::operation::MacVerify;
+use super::secret::LONGEST;
+use super::{Key, Mechanism, Params, Shape, Transform, row};
+use cryptoki_sys::*;
+use std::sync::Arc;
+use strongroom_base::error::{Error, Result};
+use strongroom_crypto::Hash;
+use strongroom_crypto::hash::Hmac;
+use strongroom_crypto::resumable::Resumable;
+
+struct Mac {
+    key: Arc<Key>,
+    hash: Hash,
+    length: usize,
+    /// Whether the parameter gives the MAC's length.
+    cut: bool,
+    /// The running HMAC, once data came in parts.
+    parts: Option<Box<Hmac>>,
+}
+
+/// The MAC's length; `None` if the parameter does not fit the mechanism.
+fn length(hash: Hash, cut: bool, params: &Params) -> Option<usize> {
+    match params {
+        Params::MacLength(length) if cut && (1..=hash.length()).contains(length) => Some(*length),
+        Params::None if !cut => Some(hash.length()),
+        _ => None,
+    }
+}
+
+impl Mac {
+    fn parts(&mut self) -> &mut Hmac {
+        self.parts.get_or_insert_with(|| Box::new(self.key.hmac(self.hash)))
+    }
+
+    /// Shortens the MAC that `finish` writes.
+    fn cut(&self, out: &mut [u8], finish: impl FnOnce(&mut [u8])) -> usize {
+        let mut mac = [0; 64];
+        finish(&mut mac[..self.hash.length()]);
+        out[..self.length].copy_from_slice(&mac[..self.length]);
+        self.length
+    }
+}
+
+impl Transform for Mac {
+    fn update(&mut self, input: &[u8], _: &mut [u8]) -> Result<usize> {
+        self.parts().update(input);
+        Ok(0)
+    }
+    fn finish_length(&self) -> usize {
+        self.length
+    }
+    fn finish(&mut self, out: &mut [u8]) -> Result<usize> {
+        self.parts();
+        let parts = self.parts.take().ok_or(Error::GeneralError)?;
+        Ok(self.cut(out, |mac| parts.finish(mac)))
+    }
+    fn one_shot(&mut self, input: &[u8], out: &mut [u8]) -> Result<usize> {
+        let mut state = self.key.hmac(self.hash);
+        state.update(input);
+        Ok(self.cut(out, |mac| state.finish(mac)))
+    }
+    fn rest(&mut self) -> bool {
+        self.parts = None;
+        true
+    }
+    fn restart(&mut self, params: &mut Params) -> bool {
+        length(self.hash, self.cut, params) == Some(self.length)
+    }
+    fn resumable(&mut self) -> Option<&mut dyn Resumable> {
+        Some(self.parts())
+    }
+}
+
+fn start(hash: Hash, cut: bool, key: Arc<Key>, params: Params) -> Result<Box<dyn Transform>> {
+    let length = length(hash, cut, &params).ok_or(Error::MechanismParamInvalid)?;
+    Ok(Box::new(Mac { key, hash, length, cut, parts: None }))
+}
+
+const SIZES: (u64, u64) = (1, LONGEST);
+
+macro_rules! hmac {
+    ($whole:ident, $general:ident, $hash:ident, $key_type:ident, $approved:expr) => {
+        [
+            row!($whole, Shape::None, &[CKK_GENERIC_SECRET, $key_type], SIZES, $approved,
+                sign: |key, params| start(Hash::$hash, false, key, params),
+                verify: |key, params| Ok(Box::new(MacVerify(start(Hash::$hash, false, key, params)?)))),
+            row!($general, Shape::MacLength, &[CKK_GENERIC_SECRET, $key_type], SIZES, $approved,
+                sign: |key, params| start(Hash::$hash, true, key, params),
+                verify: |key, params| Ok(Box::new(MacVerify(start(Hash::$hash, true, key, params)?)))),
+        ]
+    };
+}
+
+pub const ROWS: &[Mechanism] = const {
+    &[
+        hmac!(CKM_SHA_1_HMAC, CKM_SHA_1_HMAC_GENERAL, Sha1, CKK_SHA_1_HMAC, true),
+        hmac!(CKM_SHA224_HMAC, CKM_SHA224_HMAC_GENERAL, Sha224, CKK_SHA224_HMAC, true),
+        hmac!(CKM_SHA256_HMAC, CKM_SHA256_HMAC_GENERAL, Sha256, CKK_SHA256_HMAC, true),
+        hmac!(CKM_SHA384_HMAC, CKM_SHA384_HMAC_GENERAL, Sha384, CKK_SHA384_HMAC, true),
+        hmac!(CKM_SHA512_HMAC, CKM_SHA512_HMAC_GENERAL, Sha512, CKK_SHA512_HMAC, true),
+        hmac!(CKM_SHA512_224_HMAC, CKM_SHA512_224_HMAC_GENERAL, Sha512_224, CKK_SHA512_224_HMAC, true),
+        hmac!(CKM_SHA512_256_HMAC, CKM_SHA512_256_HMAC_GENERAL, Sha512_256, CKK_SHA512_256_HMAC, true),
+        hmac!(CKM_SHA3_224_HMAC, CKM_SHA3_224_HMAC_GENERAL, Sha3_224, CKK_SHA3_224_HMAC, true),
+        hmac!(CKM_SHA3_256_HMAC, CKM_SHA3_256_HMAC_GENERAL, Sha3_256, CKK_SHA3_256_HMAC, true),
+        hmac!(CKM_SHA3_384_HMAC, CKM_SHA3_384_HMAC_GENERAL, Sha3_384, CKK_SHA3_384_HMAC, true),
+        hmac!(CKM_SHA3_512_HMAC, CKM_SHA3_512_HMAC_GENERAL, Sha3_512, CKK_SHA3_512_HMAC, true),
+        hmac!(CKM_BLAKE2B_160_HMAC, CKM_BLAKE2B_160_HMAC_GENERAL, Blake2b160, CKK_BLAKE2B_160_HMAC, false),
+        hmac!(CKM_BLAKE2B_256_HMAC, CKM_BLAKE2B_256_HMAC_GENERAL, Blake2b256, CKK_BLAKE2B_256_HMAC, false),
+        hmac!(CKM_BLAKE2B_384_HMAC, CKM_BLAKE2B_384_HMAC_GENERAL, Blake2b384, CKK_BLAKE2B_384_HMAC, false),
+        hmac!(CKM_BLAKE2B_512_HMAC, CKM_BLAKE2B_512_HMAC_GENERAL, Blake2b512, CKK_BLAKE2B_512_HMAC, false),
+    ]
+}
+.as_flattened();

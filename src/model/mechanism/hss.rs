@@ -1,0 +1,34 @@
+//! HSS/LMS (PKCS#11 3.2 §6.65, RFC 8554). It only verifies: firmware and the like, which is signed elsewhere.
+
+use super::operation::WholeVerify;
+use super::{Material, Mechanism, Shape, row};
+use crate::object::{Object, Value};
+use cryptoki_sys::*;
+use strongroom_base::error::Result;
+use strongroom_crypto::hss::{PUBLIC, PublicKey};
+use strongroom_crypto::pkcs8;
+
+const LENGTH: u64 = PUBLIC as u64;
+
+/// id-alg-hss-lms-hashsig (RFC 9708).
+const OID: &[u8] = &[0x06, 0x0b, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x09, 0x10, 0x03, 0x11];
+
+/// Checks an imported public key, and returns the attributes that follow from it.
+pub(super) fn examine(object: &Object) -> Result<Material> {
+    let value = object.bytes(CKA_VALUE);
+    let key = PublicKey::new(value)?;
+    Ok(vec![
+        (CKA_HSS_LEVELS, Value::Ulong(key.levels.into())),
+        (CKA_HSS_LMS_TYPE, Value::Ulong(key.lms_type.into())),
+        (CKA_HSS_LMOTS_TYPE, Value::Ulong(key.lmots_type.into())),
+        (CKA_PUBLIC_KEY_INFO, Value::Bytes(pkcs8::public_info(&[OID], value))),
+    ])
+}
+
+pub const ROWS: &[Mechanism] = &[row!(
+    CKM_HSS, Shape::None, &[CKK_HSS], (LENGTH, LENGTH), true,
+    verify: |key, _| {
+        let public = PublicKey::new(key.value())?;
+        Ok(Box::new(WholeVerify::new(move |data, signature| public.verify(data, signature))))
+    }
+)];

@@ -1,0 +1,119 @@
+//! Derives the keys of IKE (PKCS#11 3.2 §6.64), version 1 (RFC 2409) and 2 (RFC 7296): the first key, those made from
+//! it, and one as long as all ciphers need together. The application cuts the last into keys by
+//! CKM_EXTRACT_KEY_FROM_KEY, which needs the switch `joined_keys`. Version 1 itself cuts a key where there is no seed;
+//! for a hidden key that needs the switch, too.
+
+use super::kdf::{BASES, SIZES};
+use super::params::{Ike, Prf};
+use super::{Key, Mechanism, Params, Shape, row};
+use std::sync::Arc;
+use strongroom_base::error::{Error, Result};
+use strongroom_crypto::Secret;
+use strongroom_crypto::hash::Hmac;
+use strongroom_crypto::sp800_108::{Field, Mode, Number, Prf as Keyed, derive};
+use strongroom_crypto::xcbc::BLOCK;
+
+/// A key for AES-CMAC or AES-XCBC, which take 16 bytes. From a key of another length, the function itself makes one
+/// under a key of zeros (RFC 4434 §2, RFC 4615 §3).
+fn fitted(key: &[u8], of_zeros: &Keyed) -> Result<Secret> {
+    if key.len() == BLOCK { Ok(key.into()) } else { of_zeros.run(key) }
+}
+
+/// Calls `work` with the pseudo-random function under a key.
+fn under<T>(prf: Prf, key: &[u8], work: impl FnOnce(&Keyed) -> Result<T>) -> Result<T> {
+    match prf {
+        Prf::Hmac(hash) => work(&Keyed::Hmac(Hmac::new(hash, key))),
+        Prf::AesCmac => work(&Keyed::Cmac(&fitted(key, &Keyed::Cmac(&[0; BLOCK]))?)),
+        Prf::AesXcbc if key.len() < BLOCK => {
+            let mut filled = Secret::zeroed(BLOCK);
+            filled[..key.len()].copy_from_slice(key);
+            work(&Keyed::Xcbc(&filled))
+        }
+        Prf::AesXcbc => work(&Keyed::Xcbc(&fitted(key, &Keyed::Xcbc(&[0; BLOCK]))?)),
+    }
+}
+
+/// The parameter, and the bytes that the function runs over: the values of keys, then data.
+fn parameter_and_data(params: Params) -> Result<(Ike, Secret)> {
+    let Params::Ike(ike) = params else { return Err(Error::MechanismParamInvalid) };
+    let mut parts = ike.keys.iter().map(|key| key.bytes()).collect::<Result<Vec<_>>>()?;
+    parts.push(&ike.data);
+    let whole = Secret::from(parts.concat());
+    Ok((ike, whole))
+}
+
+/// SKEYID or SKEYSEED: exactly as long as the function's result.
+fn first(key: &Arc<Key>, params: Params, length: Option<usize>) -> Result<Secret> {
+    let (ike, whole) = parameter_and_data(params)?;
+    let (key, data) = if ike.data_as_key { (&whole[..], key.value()) } else { (key.value(), &whole[..]) };
+    let made = under(ike.prf, key, |prf| prf.run(data))?;
+    if length.is_none_or(|length| length == made.len()) { Ok(made) } else { Err(Error::KeySizeRange) }
+}
+
+/// SKEYID_d, SKEYID_a and SKEYID_e: at most as long as the function's result.
+fn next(key: &Arc<Key>, params: Params, length: Option<usize>) -> Result<Secret> {
+    let (ike, whole) = parameter_and_data(params)?;
+    let mut made = under(ike.prf, key.value(), |prf| prf.run(&whole))?;
+    if length.is_some_and(|length| length > made.len()) {
+        return Err(Error::KeySizeRange);
+    }
+    made.truncate(length.unwrap_or(made.len()));
+    Ok(made)
+}
+
+/// RFC 7296 §2.13 (prf+).
+fn extended_2(key: &Arc<Key>, params: Params, length: Option<usize>) -> Result<Secret> {
+    let (ike, seed) = parameter_and_data(params)?;
+    let length = length.ok_or(Error::TemplateIncomplete)?;
+    let counter = Number { little: false, bytes: 1 };
+    let fields = [Field::Chain, Field::Data(&seed), Field::Counter(counter)];
+    under(ike.prf, key.value(), |prf| derive(prf, &Mode::Feedback(&[]), &fields, &[length]))
+}
+
+/// RFC 2409 §5.5 and appendix B. Without a seed, a base key that is long enough is cut; if it is too short, the chain
+/// begins with a zero byte.
+fn extended_1(key: &Arc<Key>, params: Params, length: Option<usize>) -> Result<Secret> {
+    let (ike, seed) = parameter_and_data(params)?;
+    let length = length.ok_or(Error::TemplateIncomplete)?;
+    under(ike.prf, key.value(), |prf| {
+        if length > 255 * prf.length() {
+            return Err(Error::KeySizeRange);
+        }
+        match key.value().get(..length) {
+            Some(beginning) if seed.is_empty() && length <= prf.length() => Ok(beginning.into()),
+            _ => {
+                let initial: &[u8] = if seed.is_empty() { &[0] } else { &[] };
+                derive(prf, &Mode::Feedback(initial), &[Field::Chain, Field::Data(&seed)], &[length])
+            }
+        }
+    })
+}
+
+pub const ROWS: &[Mechanism] = &[
+    row!(CKM_IKE_PRF_DERIVE, Shape::IkePrf, BASES, SIZES, true, derive: first),
+    row!(CKM_IKE1_PRF_DERIVE, Shape::Ike1Prf, BASES, SIZES, true, derive: next),
+    row!(CKM_IKE1_EXTENDED_DERIVE, Shape::Ike1Extended, BASES, SIZES, true, derive: extended_1),
+    row!(CKM_IKE2_PRF_PLUS_DERIVE, Shape::Ike2PrfPlus, BASES, SIZES, true, derive: extended_2),
+];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// RFC 4434 §4.1 and RFC 4615 §4: one message under keys of three lengths.
+    #[test]
+    fn functions_of_aes_take_keys_of_any_length() {
+        let key = [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 0xed, 0xcb];
+        let message: Vec<u8> = (0..20).collect();
+        for (length, by_xcbc, by_cmac) in [
+            (10, 0x0fa0_87af_7d86_6e76_5343_4e60_2fdd_e835, 0x290d_9e11_2edb_09ee_141f_cf64_c0b7_2f3d),
+            (16, 0x47f5_1b45_6496_6215_b898_5c63_055e_d308, 0x980a_e87b_5f4c_9c52_14f5_b6a8_455e_4c2d),
+            (18, 0x8cd3_c93a_e598_a980_3006_ffb6_7c40_e9e4, 0x84a3_48a4_a45d_235b_abff_fc0d_2b4d_a09a),
+        ] {
+            for (prf, expected) in [(Prf::AesXcbc, by_xcbc), (Prf::AesCmac, by_cmac)] {
+                let made = under(prf, &key[..length], |prf| prf.run(&message)).unwrap();
+                assert_eq!(made[..], u128::to_be_bytes(expected), "{prf:?} {length}");
+            }
+        }
+    }
+}

@@ -1,0 +1,330 @@
+//! Checks key material by class and key type, wherever it comes from, and computes the attributes that follow from it.
+
+use super::key::{bits, curve, digits, rsa_parts, rsa_public};
+use super::secret::LONGEST;
+use super::{Material, Params, dh, edwards, hss, ml_dsa, ml_kem, montgomery, seeded, slh_dsa};
+use crate::object::{AttributeType, Object, Value, rules};
+use cryptoki_sys::*;
+use strongroom_base::error::{Error, Result};
+use strongroom_crypto::der::{self, OCTET_STRING, OID, Reader, SEQUENCE};
+use strongroom_crypto::pkcs8::{self, PrivateKey};
+use strongroom_crypto::{
+    self as crypto, Curve, RsaParts, RsaPublic, Secret, ec, parts, power, rsa, triple_des,
+};
+
+const PRINTABLE_STRING: u8 = 0x13;
+
+/// Checks key material that the caller brought (C_CreateObject): lengths, curves, and that the parts belong together.
+/// Returns what follows from it: CKA_MODULUS_BITS, missing CRT values, CKA_VALUE_LEN, CKA_PUBLIC_KEY_INFO,
+/// CKA_CHECK_VALUE. Nothing follows for an object that is no key.
+pub fn examine(object: &Object) -> Result<Material> {
+    let Some(key_type) = object.key_type() else { return certificate_hash(object).map(|()| Vec::new()) };
+    let material = material_of(object, key_type)?;
+    let given = object.bytes(CKA_PUBLIC_KEY_INFO);
+    let own = material.iter().find(|(kind, _)| *kind == CKA_PUBLIC_KEY_INFO).and_then(|(_, own)| own.bytes());
+    match own {
+        Some(own) if !given.is_empty() && !same_info(given, own) => Err(Error::AttributeValueInvalid),
+        _ => Ok(material),
+    }
+}
+
+/// Whether a CKA_PUBLIC_KEY_INFO that came with a key is that key's. Its algorithm may be encoded in another way, and
+/// its point may be compressed.
+fn same_info(given: &[u8], own: &[u8]) -> bool {
+    let (Some(given), Some(own)) = (pkcs8::public_bits(given), pkcs8::public_bits(own)) else { return false };
+    let compressed = || {
+        let ([sign @ (2 | 3), x @ ..], [4, point @ ..]) = (given, own) else { return false };
+        let last = point.last().copied().unwrap_or_default();
+        point.len() == 2 * x.len() && point.starts_with(x) && *sign == 2 + (last & 1)
+    };
+    given == own || compressed()
+}
+
+fn material_of(object: &Object, key_type: u64) -> Result<Material> {
+    match (object.class(), key_type) {
+        (CKO_SECRET_KEY, _) => secret(key_type, Secret::from(object.bytes(CKA_VALUE))).map(Material::from),
+        (CKO_PUBLIC_KEY, CKK_RSA) => {
+            let public = rsa_public(object);
+            rsa::PublicKey::new(&public)?;
+            Ok(rsa_public_material(&public))
+        }
+        (CKO_PRIVATE_KEY, CKK_RSA) => {
+            let parts = completed(rsa_parts(object))?;
+            rsa::PrivateKey::new(&parts)?;
+            Ok(rsa_private_material(parts))
+        }
+        (CKO_PUBLIC_KEY, CKK_EC) => {
+            let curve = curve(object)?;
+            let key = ec::PublicKey::new(curve, point_octets(curve, object.bytes(CKA_EC_POINT))?)?;
+            Ok(ec_public_material(curve, &key.point()))
+        }
+        (CKO_PRIVATE_KEY, CKK_EC) => {
+            let curve = curve(object)?;
+            let material = ec_private_material(curve, object.bytes(CKA_VALUE))?;
+            let given = object.bytes(CKA_EC_POINT);
+            if !given.is_empty() {
+                let public = ec::PublicKey::new(curve, point_octets(curve, given)?)?;
+                same_point(&material, &public.point())?;
+            }
+            Ok(material)
+        }
+        (CKO_PUBLIC_KEY | CKO_PRIVATE_KEY, CKK_EC_EDWARDS) => edwards::examine(object),
+        (CKO_PUBLIC_KEY | CKO_PRIVATE_KEY, CKK_EC_MONTGOMERY) => montgomery::examine(object),
+        (CKO_PUBLIC_KEY | CKO_PRIVATE_KEY, CKK_DH) => dh::examine(object),
+        (CKO_PUBLIC_KEY | CKO_PRIVATE_KEY, CKK_ML_DSA) => ml_dsa::examine(object),
+        (CKO_PUBLIC_KEY | CKO_PRIVATE_KEY, CKK_SLH_DSA) => slh_dsa::examine(object),
+        (CKO_PUBLIC_KEY, CKK_HSS) => hss::examine(object),
+        (CKO_PUBLIC_KEY | CKO_PRIVATE_KEY, CKK_ML_KEM) => ml_kem::examine(object),
+        _ => Err(Error::AttributeValueInvalid),
+    }
+}
+
+/// Fails if the hash of a certificate has not the length that its algorithm gives. An algorithm that is not here
+/// passes.
+fn certificate_hash(object: &Object) -> Result<()> {
+    let (hash, algorithm) = (object.bytes(CKA_HASH_OF_CERTIFICATE), object.number(CKA_NAME_HASH_ALGORITHM));
+    let digest = algorithm.and_then(|id| super::find(id).ok()).and_then(|row| row.digest);
+    match digest {
+        Some(digest) if !hash.is_empty() && digest(Params::None)?.finish_length() != hash.len() => {
+            Err(Error::AttributeValueInvalid)
+        }
+        _ => Ok(()),
+    }
+}
+
+/// An imported RSA key with all its CRT values. Missing ones are computed from n, e and d; primes that the caller gave
+/// must then be the key's.
+fn completed(mut parts: RsaParts) -> Result<RsaParts> {
+    if parts.public.public_exponent.is_empty() {
+        parts.public.public_exponent = public_exponent(&parts)?;
+    }
+    let given = [&parts.prime_1, &parts.prime_2];
+    let rest = [&parts.exponent_1, &parts.exponent_2, &parts.coefficient];
+    if given.iter().chain(&rest).all(|part| !part.is_empty()) {
+        return Ok(parts);
+    }
+    let whole = rsa::PrivateKey::complete(&parts.public, &parts.private_exponent)?;
+    let stray = |prime: &Secret| !prime.is_empty() && *prime != whole.prime_1 && *prime != whole.prime_2;
+    if given.into_iter().any(stray) { Err(Error::AttributeValueInvalid) } else { Ok(whole) }
+}
+
+/// The public exponent of a key that came without it (the standard asks for n and d alone). It is one of the usual
+/// exponents, found by whether it undoes what d does to a number; else `TemplateIncomplete`.
+fn public_exponent(parts: &RsaParts) -> Result<Vec<u8>> {
+    const USUAL: [&[u8]; 5] = [&[1, 0, 1], &[3], &[17], &[5], &[1, 1]];
+    let modulus = &parts.public.modulus;
+    if modulus.last().is_none_or(|last| last & 1 == 0) || !(128..=1024).contains(&modulus.len()) {
+        return Err(Error::AttributeValueInvalid);
+    }
+    let signed = power::power(&[2], &parts.private_exponent, modulus)?;
+    let fits = |exponent: &&[u8]| {
+        let opened = power::power(&signed, exponent, modulus);
+        opened.is_ok_and(|opened| digits(&opened) == [2])
+    };
+    USUAL.into_iter().find(fits).map(<[u8]>::to_vec).ok_or(Error::TemplateIncomplete)
+}
+
+/// Fails if a public point that came with a private key is not the key's own.
+fn same_point(material: &Material, point: &[u8]) -> Result<()> {
+    let own = (CKA_EC_POINT, Value::Bytes(der::element(OCTET_STRING, &[point])));
+    if material.contains(&own) { Ok(()) } else { Err(Error::AttributeValueInvalid) }
+}
+
+/// Unwrapped bytes without the zeros that CKM_AES_KEY_WRAP appended to reach a multiple of 8. A private key's encoding
+/// has its length; for a secret key the template may give it (`said`). Any other bytes after the key stay, and make it
+/// invalid.
+pub fn without_fill(class: u64, mut bytes: Secret, said: Option<usize>) -> Secret {
+    let length = match class {
+        CKO_PRIVATE_KEY => Reader::new(&bytes).take_whole(SEQUENCE).map(<[u8]>::len),
+        _ => said,
+    };
+    let fill = length.and_then(|length| bytes.get(length..));
+    if let (Some(length), true) = (length, fill.is_some_and(|fill| fill.iter().all(|byte| *byte == 0))) {
+        // No more zeros than the wrapping appends, or a template could shorten a long key.
+        if length.max(9).next_multiple_of(8) == bytes.len() {
+            bytes.truncate(length);
+        }
+    }
+    bytes
+}
+
+/// Material of a (class, key type) from unwrapped or derived bytes. `WrappedKeyInvalid` when the
+/// bytes are not such a key.
+pub fn from_bytes(class: u64, key_type: u64, bytes: &Secret) -> Result<Material> {
+    if class == CKO_SECRET_KEY {
+        return secret(key_type, bytes.clone()).map(Material::from);
+    }
+    if class != CKO_PRIVATE_KEY {
+        return Err(Error::TemplateInconsistent);
+    }
+    let checked = |result: Result<Material>| result.map_err(|_| Error::WrappedKeyInvalid);
+    match (pkcs8::decode_wrapped(bytes)?, key_type) {
+        (PrivateKey::Rsa(parts), CKK_RSA) => {
+            rsa::PrivateKey::new(&parts).map_err(|_| Error::WrappedKeyInvalid)?;
+            Ok(rsa_private_material(parts))
+        }
+        (PrivateKey::Ec(curve, scalar, point), CKK_EC) => {
+            let mut material = checked(ec_private_material(curve, &scalar))?;
+            if let Some(point) = point {
+                let public = ec::PublicKey::new(curve, &point).map_err(|_| Error::WrappedKeyInvalid)?;
+                same_point(&material, &public.point()).map_err(|_| Error::WrappedKeyInvalid)?;
+            }
+            material.push((CKA_EC_PARAMS, Value::Bytes(curve.oid_der().to_vec())));
+            Ok(material)
+        }
+        (PrivateKey::Edwards(curve, seed), CKK_EC_EDWARDS) => checked(edwards::unwrapped(curve, seed)),
+        (PrivateKey::Montgomery(curve, value), CKK_EC_MONTGOMERY) => {
+            checked(montgomery::unwrapped(curve, value))
+        }
+        (PrivateKey::Dh(group, private), CKK_DH) => checked(dh::unwrapped(&group, private)),
+        (PrivateKey::MlDsa(set, parts), CKK_ML_DSA) => {
+            checked(seeded::private_key::<crypto::ml_dsa::PrivateKey>(set, parts))
+        }
+        (PrivateKey::SlhDsa(set, bytes), CKK_SLH_DSA) => {
+            checked(crypto::slh_dsa::PrivateKey::new(set, &bytes).map(|key| slh_dsa::private_material(&key)))
+        }
+        (PrivateKey::MlKem(set, parts), CKK_ML_KEM) => {
+            checked(seeded::private_key::<crypto::ml_kem::PrivateKey>(set, parts))
+        }
+        _ => Err(Error::WrappedKeyInvalid),
+    }
+}
+
+/// The lengths in bytes that a secret key of a type can have; empty if any length will do.
+pub fn lengths(key_type: u64) -> &'static [usize] {
+    match key_type {
+        CKK_AES => &[16, 24, 32],
+        CKK_AES_XTS => &[32, 64],
+        CKK_CHACHA20 => &[32],
+        CKK_DES3 => &[triple_des::KEY],
+        _ => &[],
+    }
+}
+
+/// A secret key's length and value. Errors of [`check_secret`].
+pub fn secret(key_type: u64, value: Secret) -> Result<[(AttributeType, Value); 2]> {
+    check_secret(key_type, &value)?;
+    Ok([(CKA_VALUE_LEN, Value::Ulong(value.len() as u64)), (CKA_VALUE, Value::Secret(value))])
+}
+
+/// `AttributeValueInvalid` for a value that no secret key of this type has.
+pub fn check_secret(key_type: u64, value: &Secret) -> Result<()> {
+    let valid = match key_type {
+        CKK_AES => matches!(value.len(), 16 | 24 | 32),
+        CKK_DES3 => triple_des::is_key(value),
+        CKK_CHACHA20 => value.len() == 32,
+        CKK_AES_XTS => parts::is_xts_key(value),
+        CKK_GENERIC_SECRET | CKK_HKDF => true,
+        other => rules::HMAC_KEY_TYPES.contains(&other),
+    };
+    if key_type == CKK_DES3 && !valid && value.len() == triple_des::KEY {
+        let why = "a triple DES key whose first or last two parts are equal is one of single DES";
+        return Err(Error::AttributeValueInvalid.because(why));
+    }
+    if !valid || !(1..=LONGEST).contains(&(value.len() as u64)) {
+        return Err(Error::AttributeValueInvalid);
+    }
+    Ok(())
+}
+
+fn public_info(info: Vec<u8>) -> (u64, Value) {
+    (CKA_PUBLIC_KEY_INFO, Value::Bytes(info))
+}
+
+pub(super) fn rsa_public_material(public: &RsaPublic) -> Material {
+    vec![
+        (CKA_MODULUS_BITS, Value::Ulong(bits(&public.modulus))),
+        (CKA_MODULUS, Value::Bytes(public.modulus.clone())),
+        (CKA_PUBLIC_EXPONENT, Value::Bytes(public.public_exponent.clone())),
+        public_info(pkcs8::rsa_public_info(public)),
+    ]
+}
+
+pub(super) fn rsa_private_material(parts: RsaParts) -> Material {
+    let info = public_info(pkcs8::rsa_public_info(&parts.public));
+    vec![
+        (CKA_MODULUS, Value::Bytes(parts.public.modulus)),
+        (CKA_PUBLIC_EXPONENT, Value::Bytes(parts.public.public_exponent)),
+        (CKA_PRIVATE_EXPONENT, Value::Secret(parts.private_exponent)),
+        (CKA_PRIME_1, Value::Secret(parts.prime_1)),
+        (CKA_PRIME_2, Value::Secret(parts.prime_2)),
+        (CKA_EXPONENT_1, Value::Secret(parts.exponent_1)),
+        (CKA_EXPONENT_2, Value::Secret(parts.exponent_2)),
+        (CKA_COEFFICIENT, Value::Secret(parts.coefficient)),
+        info,
+    ]
+}
+
+pub(super) fn ec_public_material(curve: Curve, point: &[u8]) -> Material {
+    vec![
+        (CKA_EC_POINT, Value::Bytes(der::element(OCTET_STRING, &[point]))),
+        public_info(pkcs8::ec_public_info(curve, point)),
+    ]
+}
+
+/// The scalar is stored as long as a field element, whatever length it came in.
+pub(super) fn ec_private_material(curve: Curve, scalar: &[u8]) -> Result<Material> {
+    let point = ec::PrivateKey::new(curve, scalar)?.public_point()?;
+    let (digits, mut value) = (digits(scalar), Secret::zeroed(curve.field_length()));
+    let start = value.len().checked_sub(digits.len()).ok_or(Error::AttributeValueInvalid)?;
+    value[start..].copy_from_slice(digits);
+    let mut material = ec_public_material(curve, &point);
+    material.push((CKA_VALUE, Value::Secret(value)));
+    Ok(material)
+}
+
+/// The public attributes of an Edwards or Montgomery key: its point, and its CKA_PUBLIC_KEY_INFO with the OID of the
+/// curve.
+pub(super) fn public_half(oid: &[u8], point: &[u8]) -> Material {
+    vec![
+        (CKA_EC_POINT, Value::Bytes(der::element(OCTET_STRING, &[point]))),
+        public_info(pkcs8::public_info(&[oid], point)),
+    ]
+}
+
+/// The material of an Edwards or Montgomery private key. If its template gives a point, that must be the key's.
+pub(super) fn beside_point(object: &Object, length: usize, material: Material) -> Result<Material> {
+    let given = object.bytes(CKA_EC_POINT);
+    if !given.is_empty() {
+        same_point(&material, plain_octets(length, given)?)?;
+    }
+    Ok(material)
+}
+
+/// Both halves of a new pair (public, private) on the curve that the public template names.
+pub(super) fn pair(public: &Object, mut private: Material) -> (Material, Material) {
+    let tells = |kind| matches!(kind, CKA_EC_POINT | CKA_PUBLIC_KEY_INFO);
+    let half = private.iter().filter(|(kind, _)| tells(*kind)).cloned().collect();
+    private.push((CKA_EC_PARAMS, Value::Bytes(public.bytes(CKA_EC_PARAMS).to_vec())));
+    (half, private)
+}
+
+/// The error for a CKA_EC_PARAMS that matches no curve here: either it names another curve, or none at all.
+pub(super) fn unknown_curve(params: &[u8]) -> Error {
+    let named = [OID, PRINTABLE_STRING].iter().any(|tag| {
+        let mut reader = Reader::new(params);
+        reader.take(*tag).is_some() && reader.is_empty()
+    });
+    if named {
+        Error::CurveNotSupported
+    } else {
+        Error::DomainParamsInvalid
+            .because("CKA_EC_PARAMS has to name its curve; explicit parameters are not taken")
+    }
+}
+
+/// The point of an Edwards or Montgomery curve, `length` bytes. It comes in a DER OCTET STRING (the standard's form) or
+/// bare.
+pub(super) fn plain_octets(length: usize, bytes: &[u8]) -> Result<&[u8]> {
+    let inner = bytes.strip_prefix(&[OCTET_STRING, length as u8]).filter(|rest| rest.len() == length);
+    Some(inner.unwrap_or(bytes)).filter(|point| point.len() == length).ok_or(Error::AttributeValueInvalid)
+}
+
+/// The octets of a point. They come in a DER OCTET STRING (the standard's form) or bare.
+pub(super) fn point_octets(curve: Curve, bytes: &[u8]) -> Result<&[u8]> {
+    let length = curve.field_length();
+    let plausible = |point: &&[u8]| point.len() == 1 + 2 * length || point.len() == 1 + length;
+    let mut reader = Reader::new(bytes);
+    let inner = reader.take(OCTET_STRING).filter(|_| reader.is_empty());
+    inner.filter(plausible).or(Some(bytes).filter(plausible)).ok_or(Error::AttributeValueInvalid)
+}

@@ -1,0 +1,146 @@
+//! Derives keys from keys and from passwords: HKDF (PKCS#11 3.2 §6.62, RFC 5869), SP 800-108 (§6.42), PBKDF2 (§6.37,
+//! RFC 8018). None of them reveals its base key.
+
+use super::params::{Kdf, KdfField, Prf};
+use super::secret::{self, LONGEST};
+use super::{Key, Mechanism, Params, Shape, import, row};
+use crate::object::Object;
+use crate::object::rules::HMAC_KEY_TYPES;
+use cryptoki_sys::*;
+use std::sync::Arc;
+use strongroom_base::error::{Error, Result};
+use strongroom_crypto::sp800_108::{self, Field, Mode};
+use strongroom_crypto::{Secret, client, derive};
+
+pub(super) const SIZES: (u64, u64) = (1, LONGEST);
+
+/// The types of key that HKDF and SP 800-108 derive from: keys for HMAC. AES keys, the last, are for the PRF AES-CMAC.
+pub(super) const BASES: &[u64] = &{
+    let mut bases = [CKK_GENERIC_SECRET; HMAC_KEY_TYPES.len() + 3];
+    bases[1] = CKK_HKDF;
+    bases.split_at_mut(2).1.split_at_mut(HMAC_KEY_TYPES.len()).0.copy_from_slice(HMAC_KEY_TYPES);
+    bases[HMAC_KEY_TYPES.len() + 2] = CKK_AES;
+    bases
+};
+
+const HMAC_KEYS: &[u64] = BASES.split_at(BASES.len() - 1).0;
+
+/// Extract alone gives exactly the hash's length; with expand, the template must give the length.
+fn hkdf(key: &Arc<Key>, params: Params, length: Option<usize>) -> Result<Secret> {
+    let Params::Hkdf { extract, expand, hash, salt, info } = params else {
+        return Err(Error::MechanismParamInvalid);
+    };
+    if !extract && !expand {
+        return Err(Error::MechanismParamInvalid);
+    }
+    if !extract {
+        return derive::hkdf_expand(&key.hmac(hash), &info, length.ok_or(Error::TemplateIncomplete)?);
+    }
+    let salt = salt.as_ref().map(|salt| salt.bytes()).transpose()?;
+    if expand {
+        return derive::hkdf(hash, salt, key.value(), &info, length.ok_or(Error::TemplateIncomplete)?);
+    }
+    let extracted = derive::hkdf_extract(hash, salt, key.value());
+    if length.is_none_or(|length| length == extracted.len()) {
+        Ok(extracted)
+    } else {
+        Err(Error::KeySizeRange)
+    }
+}
+
+/// The fields of a parameter, as the mode understands them. The field that the standard makes mandatory must be there,
+/// and each number at most once.
+fn fields<'a>(kdf: &'a Kdf, counter_mode: bool) -> Result<Vec<Field<'a>>> {
+    let one = |field: &'a KdfField| {
+        Ok(match field {
+            KdfField::Iteration(Some(format)) if counter_mode => Field::Counter(*format),
+            KdfField::Iteration(None) if !counter_mode => Field::Chain,
+            KdfField::Counter(format) if !counter_mode => Field::Counter(*format),
+            KdfField::Length { format, segments } => Field::Length { format: *format, segments: *segments },
+            KdfField::Data(input) => Field::Data(input.bytes()?),
+            _ => return Err(Error::MechanismParamInvalid),
+        })
+    };
+    let fields = kdf.fields.iter().map(one).collect::<Result<Vec<_>>>()?;
+    let count = |is: fn(&KdfField) -> bool| kdf.fields.iter().filter(|field| is(field)).count();
+    let iterations = count(|field| matches!(field, KdfField::Iteration(_)));
+    let counters = count(|field| matches!(field, KdfField::Counter(_)));
+    let lengths = count(|field| matches!(field, KdfField::Length { .. }));
+    if iterations == 1 && counters <= 1 && lengths <= 1 {
+        Ok(fields)
+    } else {
+        Err(Error::MechanismParamInvalid)
+    }
+}
+
+fn sp800_108(
+    key: &Arc<Key>,
+    params: Params,
+    length: Option<usize>,
+    mode: fn(&Kdf) -> Mode<'_>,
+) -> Result<Secret> {
+    match params {
+        Params::Kdf(Kdf { prf: Prf::Hmac(_), .. }) if key.key_type() == Some(CKK_AES) => {
+            Err(Error::KeyTypeInconsistent)
+        }
+        params => sp800_108_of_any(key, params, length, mode),
+    }
+}
+
+/// Derives like `sp800_108`, but HMAC takes AES keys, too.
+pub(super) fn sp800_108_of_any(
+    key: &Arc<Key>,
+    params: Params,
+    length: Option<usize>,
+    mode: fn(&Kdf) -> Mode<'_>,
+) -> Result<Secret> {
+    let Params::Kdf(kdf) = params else { return Err(Error::MechanismParamInvalid) };
+    let prf = match kdf.prf {
+        Prf::Hmac(hash) => sp800_108::Prf::Hmac(key.hmac(hash)),
+        Prf::AesCmac if key.key_type() == Some(CKK_AES) => sp800_108::Prf::Cmac(key.value()),
+        _ => return Err(Error::KeyTypeInconsistent),
+    };
+    let mode = mode(&kdf);
+    let fields = fields(&kdf, matches!(mode, Mode::Counter))?;
+    let first = length.ok_or(Error::TemplateIncomplete)?;
+    let lengths: Vec<usize> = std::iter::once(first).chain(kdf.lengths.iter().copied()).collect();
+    sp800_108::derive(&prf, &mode, &fields, &lengths)
+}
+
+/// The most iterations of PBKDF2 for a client of a service: some seconds. Nothing ends them when the client is gone.
+const MOST_FOR_CLIENTS: u64 = 1 << 24;
+
+fn pbkdf2(params: Params, template: &Object) -> Result<Secret> {
+    let Params::Pbkdf2 { hash, password, salt, iterations } = params else {
+        return Err(Error::MechanismParamInvalid);
+    };
+    let key_type = template.key_type().ok_or(Error::TemplateIncomplete)?;
+    let length = template.number(CKA_VALUE_LEN).ok_or(Error::TemplateIncomplete)?;
+    let longest = if key_type == CKK_AES { 32 } else { LONGEST };
+    if !(1..=longest).contains(&length) {
+        return Err(Error::KeySizeRange);
+    }
+    let blocks = length.div_ceil(hash.length() as u64);
+    if client::is_there() && u64::from(iterations) * blocks > MOST_FOR_CLIENTS {
+        let why = "a service computes no more than 16,777,216 iterations of PBKDF2, for all blocks of the key together";
+        return Err(Error::MechanismParamInvalid.because(why));
+    }
+    let derived = derive::pbkdf2(hash, &password, &salt, iterations, length as usize)?;
+    import::check_secret(key_type, &derived).map_err(|_| Error::KeySizeRange)?;
+    Ok(derived)
+}
+
+pub const ROWS: &[Mechanism] = &[
+    row!(CKM_HKDF_KEY_GEN, Shape::None, &[CKK_HKDF], SIZES, true, generate: |_, template| {
+        secret::generate(template, |length| (1..=LONGEST).contains(&length))
+    }),
+    row!(CKM_HKDF_DERIVE, Shape::Hkdf, HMAC_KEYS, SIZES, true, derive: hkdf),
+    row!(CKM_HKDF_DATA, Shape::Hkdf, HMAC_KEYS, SIZES, true, derive_data: hkdf),
+    row!(CKM_SP800_108_COUNTER_KDF, Shape::Kdf, BASES, SIZES, true,
+        derive: |key, params, length| sp800_108(key, params, length, |_| Mode::Counter)),
+    row!(CKM_SP800_108_FEEDBACK_KDF, Shape::FeedbackKdf, BASES, SIZES, true,
+        derive: |key, params, length| sp800_108(key, params, length, |kdf| Mode::Feedback(&kdf.initial))),
+    row!(CKM_SP800_108_DOUBLE_PIPELINE_KDF, Shape::Kdf, BASES, SIZES, true,
+        derive: |key, params, length| sp800_108(key, params, length, |_| Mode::DoublePipeline)),
+    row!(CKM_PKCS5_PBKD2, Shape::Pbkdf2, BASES, SIZES, true, generate: pbkdf2),
+];

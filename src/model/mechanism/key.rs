@@ -1,0 +1,453 @@
+//! A key ready to use: the object, and its material parsed once at first use.
+
+use super::nonces::Nonces;
+use crate::mechanism::import::{point_octets, unknown_curve};
+use crate::mechanism::{dh, edwards as ed, ml_dsa as dsa, ml_kem as kem, montgomery, seeded, slh_dsa as slh};
+use crate::object::attribute::{CKA_STRONGROOM_AUDIT_USE, CKA_STRONGROOM_SUSPENDED, bit};
+use crate::object::validity::Validity;
+use crate::object::{Object, Value};
+use cryptoki_sys::*;
+use once_cell::sync::OnceCell;
+use std::borrow::Cow;
+use std::sync::Arc;
+use strongroom_base::error::{Error, Result};
+use strongroom_crypto::hash::Hmac;
+use strongroom_crypto::pkcs8::{self, PrivateKey};
+use strongroom_crypto::{
+    Curve, Hash, RsaParts, RsaPublic, Secret, aes, ec, edwards, ml_dsa, ml_kem, rsa, sha512_t, slh_dsa,
+    triple_des,
+};
+
+/// A decrypted object and, if it is a key, its parsed form. Shared by `Arc`, never changed: a changed object is a new
+/// `Key`.
+pub struct Key {
+    object: Object,
+    facts: Facts,
+    ready: OnceCell<Box<Ready>>,
+    gcm: OnceCell<aes::GcmKey>,
+    keyed: OnceCell<Box<Keyed>>,
+    nonces: OnceCell<Arc<Nonces>>,
+}
+
+/// The facts that every use of a key needs, looked up once: searching the attributes each time cost more than
+/// encrypting a kilobyte.
+struct Facts {
+    class: u64,
+    key_type: Option<u64>,
+    size: u64,
+    restricted: bool,
+    validity: Option<Validity>,
+    /// The CK_BBOOL attributes that are true, by [`bit`].
+    flags: u32,
+}
+
+impl Facts {
+    fn new(object: &Object) -> Facts {
+        let restricted =
+            matches!(object.get(CKA_ALLOWED_MECHANISMS), Some(Value::Mechanisms(list)) if !list.is_empty());
+        Facts {
+            class: object.class(),
+            key_type: object.key_type(),
+            size: size(object),
+            restricted,
+            validity: Validity::of(object),
+            flags: object.true_flags(),
+        }
+    }
+}
+
+/// An HMAC state that has taken the key. It is kept for the hash that the key was first used with.
+enum Keyed {
+    Named(Hash, Hmac),
+    /// With SHA-512/t, and t in bits.
+    Sha512T(usize, sha512_t::Hmac),
+}
+
+/// Key material in the form that its implementation works with.
+enum Ready {
+    RsaPrivate(rsa::PrivateKey),
+    RsaPublic(rsa::PublicKey),
+    EcPrivate(ec::PrivateKey),
+    EcPublic(ec::PublicKey),
+    EdPrivate(edwards::PrivateKey),
+    EdPublic(edwards::PublicKey),
+    MlDsaPrivate(Box<ml_dsa::PrivateKey>),
+    MlDsaPublic(Box<ml_dsa::PublicKey>),
+    SlhDsaPrivate(slh_dsa::PrivateKey),
+    SlhDsaPublic(slh_dsa::PublicKey),
+    MlKemPrivate(ml_kem::PrivateKey),
+    MlKemPublic(ml_kem::PublicKey),
+    TripleDes(Box<triple_des::Schedule>),
+    AesWrapping(aes::key_wrap::WrappingKey),
+}
+
+/// A big-endian number without its leading zeros.
+pub(super) fn digits(bytes: &[u8]) -> &[u8] {
+    &bytes[bytes.iter().take_while(|b| **b == 0).count()..]
+}
+
+/// How many bits a big-endian number has.
+pub(super) fn bits(number: &[u8]) -> u64 {
+    let number = digits(number);
+    8 * number.len() as u64 - number.first().map_or(0, |b| u64::from(b.leading_zeros()))
+}
+
+/// The RSA public half of an object.
+pub(super) fn rsa_public(object: &Object) -> RsaPublic {
+    let plain = |kind| digits(object.bytes(kind)).to_vec();
+    RsaPublic { modulus: plain(CKA_MODULUS), public_exponent: plain(CKA_PUBLIC_EXPONENT) }
+}
+
+/// All parts of an RSA private key object, unchecked; those that it lacks are empty.
+pub(super) fn rsa_parts(object: &Object) -> RsaParts {
+    let part = |kind| Secret::from(digits(object.bytes(kind)));
+    RsaParts {
+        public: rsa_public(object),
+        private_exponent: part(CKA_PRIVATE_EXPONENT),
+        prime_1: part(CKA_PRIME_1),
+        prime_2: part(CKA_PRIME_2),
+        exponent_1: part(CKA_EXPONENT_1),
+        exponent_2: part(CKA_EXPONENT_2),
+        coefficient: part(CKA_COEFFICIENT),
+    }
+}
+
+/// The curve of an EC object. `CurveNotSupported` if it names a curve that is not here, `DomainParamsInvalid` if it
+/// names none.
+pub(super) fn curve(object: &Object) -> Result<Curve> {
+    let params = object.bytes(CKA_EC_PARAMS);
+    Curve::from_params(params).ok_or_else(|| unknown_curve(params))
+}
+
+/// Size in the unit of `Mechanism::sizes`: bits for RSA and EC, bytes for most others (ML-DSA, SLH-DSA and
+/// ML-KEM: of the public key).
+pub(super) fn size(object: &Object) -> u64 {
+    match object.key_type() {
+        Some(CKK_RSA) => bits(object.bytes(CKA_MODULUS)),
+        Some(CKK_DH) => bits(object.bytes(CKA_PRIME)),
+        Some(CKK_EC) => curve(object).map_or(0, |curve| u64::from(curve.bits())),
+        Some(CKK_EC_EDWARDS) => ed::curve(object).map_or(0, |curve| u64::from(curve.bits())),
+        Some(CKK_EC_MONTGOMERY) => montgomery::curve(object).map_or(0, |curve| u64::from(curve.bits())),
+        Some(CKK_ML_DSA) => dsa::parameter_set(object).map_or(0, |set| set.public_length() as u64),
+        Some(CKK_SLH_DSA) => slh::parameter_set(object).map_or(0, |set| set.public_length() as u64),
+        Some(CKK_ML_KEM) => kem::parameter_set(object).map_or(0, |set| set.public_length() as u64),
+        _ => object.bytes(CKA_VALUE).len() as u64,
+    }
+}
+
+impl Key {
+    pub fn new(object: Object) -> Key {
+        Key {
+            facts: Facts::new(&object),
+            object,
+            ready: OnceCell::new(),
+            gcm: OnceCell::new(),
+            keyed: OnceCell::new(),
+            nonces: OnceCell::new(),
+        }
+    }
+
+    /// The same key with other attributes. It keeps its count of nonces.
+    pub fn changed(&self, object: Object) -> Key {
+        Key { nonces: OnceCell::with_value(Arc::clone(self.shared_nonces())), ..Key::new(object) }
+    }
+
+    fn shared_nonces(&self) -> &Arc<Nonces> {
+        self.nonces.get_or_init(Arc::default)
+    }
+
+    pub(super) fn nonces(&self) -> &Nonces {
+        self.shared_nonces()
+    }
+
+    pub fn object(&self) -> &Object {
+        &self.object
+    }
+
+    /// CKA_UNIQUE_ID: what the audit log calls it.
+    pub fn id(&self) -> Cow<'_, str> {
+        match self.object.unique_id() {
+            Cow::Borrowed(id) => String::from_utf8_lossy(id),
+            Cow::Owned(id) => Cow::Owned(String::from_utf8_lossy(&id).into_owned()),
+        }
+    }
+
+    /// CKA_STRONGROOM_AUDIT_USE: each operation with it is recorded before it begins.
+    pub fn audits_use(&self) -> bool {
+        self.flag(CKA_STRONGROOM_AUDIT_USE)
+    }
+
+    /// CKA_STRONGROOM_SUSPENDED.
+    pub fn is_suspended(&self) -> bool {
+        self.flag(CKA_STRONGROOM_SUSPENDED)
+    }
+
+    /// Its start and end dates, if it has any.
+    pub fn validity(&self) -> Option<Validity> {
+        self.facts.validity
+    }
+
+    /// CKA_VALUE: the bytes of a secret key.
+    pub fn value(&self) -> &[u8] {
+        self.object.bytes(CKA_VALUE)
+    }
+
+    pub fn class(&self) -> u64 {
+        self.facts.class
+    }
+
+    pub fn key_type(&self) -> Option<u64> {
+        self.facts.key_type
+    }
+
+    /// Size in the unit of `Mechanism::sizes`.
+    pub fn size(&self) -> u64 {
+        self.facts.size
+    }
+
+    /// CKA_PRIVATE.
+    pub fn is_private(&self) -> bool {
+        self.flag(CKA_PRIVATE)
+    }
+
+    /// CKA_TOKEN.
+    pub fn is_token(&self) -> bool {
+        self.flag(CKA_TOKEN)
+    }
+
+    /// CKA_ALWAYS_AUTHENTICATE.
+    pub fn always_authenticate(&self) -> bool {
+        self.flag(CKA_ALWAYS_AUTHENTICATE)
+    }
+
+    /// A CK_BBOOL attribute, as [`Object::flag`].
+    #[inline]
+    pub fn flag(&self, kind: u64) -> bool {
+        self.facts.flags & bit(kind) != 0
+    }
+
+    /// Whether one of the CKA_ usage flags is set.
+    pub fn may(&self, usage: u64) -> bool {
+        self.flag(usage)
+    }
+
+    /// Whether CKA_ALLOWED_MECHANISMS lets a mechanism use this key.
+    pub fn allows(&self, mechanism: u64) -> bool {
+        !self.facts.restricted
+            || matches!(self.object.get(CKA_ALLOWED_MECHANISMS), Some(Value::Mechanisms(list)) if list.contains(&mechanism))
+    }
+
+    fn ready(&self) -> Result<&Ready> {
+        self.ready.get_or_try_init(|| parse(&self.object).map(Box::new)).map(|ready| &**ready)
+    }
+
+    pub fn rsa_private(&self) -> Result<&rsa::PrivateKey> {
+        match self.ready()? {
+            Ready::RsaPrivate(key) => Ok(key),
+            _ => Err(Error::KeyTypeInconsistent),
+        }
+    }
+
+    pub fn rsa_public(&self) -> Result<&rsa::PublicKey> {
+        match self.ready()? {
+            Ready::RsaPublic(key) => Ok(key),
+            _ => Err(Error::KeyTypeInconsistent),
+        }
+    }
+
+    pub fn ec_private(&self) -> Result<&ec::PrivateKey> {
+        match self.ready()? {
+            Ready::EcPrivate(key) => Ok(key),
+            _ => Err(Error::KeyTypeInconsistent),
+        }
+    }
+
+    pub fn ec_public(&self) -> Result<&ec::PublicKey> {
+        match self.ready()? {
+            Ready::EcPublic(key) => Ok(key),
+            _ => Err(Error::KeyTypeInconsistent),
+        }
+    }
+
+    pub fn ed_private(&self) -> Result<&edwards::PrivateKey> {
+        match self.ready()? {
+            Ready::EdPrivate(key) => Ok(key),
+            _ => Err(Error::KeyTypeInconsistent),
+        }
+    }
+
+    pub fn ed_public(&self) -> Result<&edwards::PublicKey> {
+        match self.ready()? {
+            Ready::EdPublic(key) => Ok(key),
+            _ => Err(Error::KeyTypeInconsistent),
+        }
+    }
+
+    pub fn ml_dsa_private(&self) -> Result<&ml_dsa::PrivateKey> {
+        match self.ready()? {
+            Ready::MlDsaPrivate(key) => Ok(key),
+            _ => Err(Error::KeyTypeInconsistent),
+        }
+    }
+
+    pub fn ml_dsa_public(&self) -> Result<&ml_dsa::PublicKey> {
+        match self.ready()? {
+            Ready::MlDsaPublic(key) => Ok(key),
+            _ => Err(Error::KeyTypeInconsistent),
+        }
+    }
+
+    pub fn slh_dsa_private(&self) -> Result<&slh_dsa::PrivateKey> {
+        match self.ready()? {
+            Ready::SlhDsaPrivate(key) => Ok(key),
+            _ => Err(Error::KeyTypeInconsistent),
+        }
+    }
+
+    pub fn slh_dsa_public(&self) -> Result<&slh_dsa::PublicKey> {
+        match self.ready()? {
+            Ready::SlhDsaPublic(key) => Ok(key),
+            _ => Err(Error::KeyTypeInconsistent),
+        }
+    }
+
+    pub fn ml_kem_private(&self) -> Result<&ml_kem::PrivateKey> {
+        match self.ready()? {
+            Ready::MlKemPrivate(key) => Ok(key),
+            _ => Err(Error::KeyTypeInconsistent),
+        }
+    }
+
+    pub fn ml_kem_public(&self) -> Result<&ml_kem::PublicKey> {
+        match self.ready()? {
+            Ready::MlKemPublic(key) => Ok(key),
+            _ => Err(Error::KeyTypeInconsistent),
+        }
+    }
+
+    pub fn curve(&self) -> Result<Curve> {
+        curve(&self.object)
+    }
+
+    /// The AES-GCM key schedule, made once.
+    pub fn gcm(&self) -> Result<&aes::GcmKey> {
+        self.gcm.get_or_try_init(|| aes::GcmKey::new(self.value()))
+    }
+
+    /// The AES key schedules for key wrap, made once.
+    pub fn wrapping(&self) -> Result<&aes::key_wrap::WrappingKey> {
+        match self.ready()? {
+            Ready::AesWrapping(key) => Ok(key),
+            _ => Err(Error::KeyTypeInconsistent),
+        }
+    }
+
+    pub fn triple_des(&self) -> Result<&triple_des::Schedule> {
+        match self.ready()? {
+            Ready::TripleDes(key) => Ok(key),
+            _ => Err(Error::KeyTypeInconsistent),
+        }
+    }
+
+    /// An HMAC state that has taken this key.
+    pub fn hmac(&self, hash: Hash) -> Hmac {
+        let make = || Hmac::new(hash, self.value());
+        match &**self.keyed.get_or_init(|| Box::new(Keyed::Named(hash, make()))) {
+            Keyed::Named(kept, state) if *kept == hash => state.clone(),
+            _ => make(),
+        }
+    }
+
+    /// An HMAC state with SHA-512/t that has taken this key. `bits` is t.
+    pub fn sha512_t_hmac(&self, bits: usize) -> Result<sha512_t::Hmac> {
+        let make = || sha512_t::hmac(bits, self.value());
+        let keyed = || make().map(|state| Box::new(Keyed::Sha512T(bits, state)));
+        match &**self.keyed.get_or_try_init(keyed)? {
+            Keyed::Sha512T(kept, state) if *kept == bits => Ok(state.clone()),
+            _ => make(),
+        }
+    }
+}
+
+fn parse(object: &Object) -> Result<Ready> {
+    Ok(match (object.class(), object.key_type()) {
+        (CKO_PRIVATE_KEY, Some(CKK_RSA)) => Ready::RsaPrivate(rsa::PrivateKey::new(&rsa_parts(object))?),
+        (CKO_PUBLIC_KEY, Some(CKK_RSA)) => Ready::RsaPublic(rsa::PublicKey::new(&rsa_public(object))?),
+        (CKO_PRIVATE_KEY, Some(CKK_EC)) => {
+            Ready::EcPrivate(ec::PrivateKey::new(curve(object)?, object.bytes(CKA_VALUE))?)
+        }
+        (CKO_PUBLIC_KEY, Some(CKK_EC)) => {
+            let curve = curve(object)?;
+            Ready::EcPublic(ec::PublicKey::new(curve, point_octets(curve, object.bytes(CKA_EC_POINT))?)?)
+        }
+        (CKO_PRIVATE_KEY, Some(CKK_EC_EDWARDS)) => {
+            Ready::EdPrivate(edwards::PrivateKey::new(ed::curve(object)?, object.bytes(CKA_VALUE))?)
+        }
+        (CKO_PUBLIC_KEY, Some(CKK_EC_EDWARDS)) => Ready::EdPublic(ed::public_key(object)?),
+        (CKO_PRIVATE_KEY, Some(CKK_ML_DSA)) => {
+            let key =
+                ml_dsa::PrivateKey::from_expanded(dsa::parameter_set(object)?, object.bytes(CKA_VALUE))?;
+            Ready::MlDsaPrivate(Box::new(key))
+        }
+        (CKO_PUBLIC_KEY, Some(CKK_ML_DSA)) => {
+            let key = ml_dsa::PublicKey::new(dsa::parameter_set(object)?, object.bytes(CKA_VALUE))?;
+            Ready::MlDsaPublic(Box::new(key))
+        }
+        (CKO_PRIVATE_KEY, Some(CKK_SLH_DSA)) => {
+            let set = slh::parameter_set(object)?;
+            Ready::SlhDsaPrivate(slh_dsa::PrivateKey::from_checked(set, object.bytes(CKA_VALUE))?)
+        }
+        (CKO_PUBLIC_KEY, Some(CKK_SLH_DSA)) => {
+            let set = slh::parameter_set(object)?;
+            Ready::SlhDsaPublic(slh_dsa::PublicKey::new(set, object.bytes(CKA_VALUE))?)
+        }
+        (CKO_PRIVATE_KEY, Some(CKK_ML_KEM)) => {
+            let set = kem::parameter_set(object)?;
+            Ready::MlKemPrivate(ml_kem::PrivateKey::from_expanded(set, object.bytes(CKA_VALUE))?)
+        }
+        (CKO_PUBLIC_KEY, Some(CKK_ML_KEM)) => {
+            let set = kem::parameter_set(object)?;
+            Ready::MlKemPublic(ml_kem::PublicKey::new(set, object.bytes(CKA_VALUE))?)
+        }
+        (CKO_SECRET_KEY, Some(CKK_AES)) => {
+            Ready::AesWrapping(aes::key_wrap::WrappingKey::new(object.bytes(CKA_VALUE))?)
+        }
+        (CKO_SECRET_KEY, Some(CKK_DES3)) => {
+            Ready::TripleDes(Box::new(triple_des::Schedule::new(object.bytes(CKA_VALUE))?))
+        }
+        _ => return Err(Error::KeyTypeInconsistent),
+    })
+}
+
+/// The bytes that C_WrapKey wraps: CKA_VALUE of a secret key, PKCS#8 of a private one. `KeyNotWrappable` for anything
+/// else. The caller has checked the permissions.
+pub fn to_wrap(key: &Key) -> Result<Secret> {
+    let object = key.object();
+    match (object.class(), object.key_type()) {
+        (CKO_SECRET_KEY, _) => Ok(Secret::from(key.value())),
+        (CKO_PRIVATE_KEY, Some(CKK_RSA)) => pkcs8::encode(&PrivateKey::Rsa(rsa_parts(object))),
+        (CKO_PRIVATE_KEY, Some(CKK_EC)) => {
+            let point = key.ec_private()?.public_point()?;
+            pkcs8::encode(&PrivateKey::Ec(key.curve()?, Secret::from(key.value()), Some(point)))
+        }
+        (CKO_PRIVATE_KEY, Some(CKK_EC_EDWARDS)) => {
+            pkcs8::encode(&PrivateKey::Edwards(ed::curve(object)?, Secret::from(key.value())))
+        }
+        (CKO_PRIVATE_KEY, Some(CKK_EC_MONTGOMERY)) => {
+            pkcs8::encode(&PrivateKey::Montgomery(montgomery::curve(object)?, Secret::from(key.value())))
+        }
+        (CKO_PRIVATE_KEY, Some(CKK_DH)) => {
+            pkcs8::encode(&PrivateKey::Dh(dh::group(object)?, Secret::from(key.value())))
+        }
+        (CKO_PRIVATE_KEY, Some(CKK_ML_DSA)) => {
+            pkcs8::encode(&PrivateKey::MlDsa(dsa::parameter_set(object)?, seeded::parts(object)))
+        }
+        (CKO_PRIVATE_KEY, Some(CKK_SLH_DSA)) => {
+            pkcs8::encode(&PrivateKey::SlhDsa(slh::parameter_set(object)?, Secret::from(key.value())))
+        }
+        (CKO_PRIVATE_KEY, Some(CKK_ML_KEM)) => {
+            pkcs8::encode(&PrivateKey::MlKem(kem::parameter_set(object)?, seeded::parts(object)))
+        }
+        _ => Err(Error::KeyNotWrappable),
+    }
+}

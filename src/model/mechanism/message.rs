@@ -1,0 +1,140 @@
+//! What each message of message-based encryption brings (PKCS#11 3.2 §5.9): a nonce, which the token makes unless the
+//! caller gives one, and a tag beside the ciphertext.
+
+use super::Params;
+use super::params::Iv;
+use strongroom_base::error::{Error, Result};
+use strongroom_crypto::random;
+
+/// What the parameter of a message looks like in C.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MessageShape {
+    /// CK_GCM_MESSAGE_PARAMS.
+    Gcm,
+    /// CK_CCM_MESSAGE_PARAMS.
+    Ccm,
+    /// CK_SALSA20_CHACHA20_POLY1305_MSG_PARAMS.
+    ChaCha20Poly1305,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Message {
+    pub shape: MessageShape,
+    pub nonce: Vec<u8>,
+    /// If set, the token makes the nonce, except for its first `fixed_bits` bits.
+    pub fixed_bits: Option<usize>,
+    /// Has the length of the tag from the start. Encryption fills it in; decryption compares with it.
+    pub tag: Vec<u8>,
+    /// Only for CCM: bytes of the data that follows.
+    pub data_length: usize,
+}
+
+/// Random nonces have at least so many bits (SP 800-38D §8.2.2).
+const RANDOM_BITS: usize = 96;
+/// CCM's nonces may have only 7 bytes. All bits of such a nonce are random, and a key may have fewer of them.
+const CCM_BITS: usize = 56;
+
+impl Message {
+    /// Fills in the part of the nonce that the token makes, with new random bits each time. Random nonces differ
+    /// between threads, processes and members of a cluster, and after restarts, forks and restored backups; those of a
+    /// counter in a file would not. `MechanismParamInvalid` for fewer random bits than [`RANDOM_BITS`] ([`CCM_BITS`]).
+    ///
+    /// `count` takes nonces from the key's limit. Two bits fewer halve the number of nonces that are unlikely to
+    /// repeat, so a short nonce counts as several.
+    pub fn make_nonce(&mut self, count: impl FnOnce(u64) -> Result<()>) -> Result<()> {
+        let Some(fixed) = self.fixed_bits else { return Ok(()) };
+        let least = if self.shape == MessageShape::Ccm && fixed == 0 { CCM_BITS } else { RANDOM_BITS };
+        let made = (8 * self.nonce.len()).checked_sub(fixed).filter(|bits| *bits >= least);
+        let missing = RANDOM_BITS.saturating_sub(made.ok_or(Error::MechanismParamInvalid)?);
+        count(1 << missing.div_ceil(2))?;
+        let mut fresh = vec![0; self.nonce.len()];
+        random::fill(&mut fresh)?;
+        for (place, (byte, fresh)) in self.nonce.iter_mut().zip(fresh).enumerate() {
+            let kept = match fixed.saturating_sub(8 * place).min(8) {
+                0 => 0,
+                bits => 0xff_u8 << (8 - bits),
+            };
+            *byte = *byte & kept | fresh & !kept;
+        }
+        Ok(())
+    }
+
+    /// The parameter that the mechanism's cipher takes.
+    pub fn params(&self, aad: Vec<u8>) -> Result<Params> {
+        let (nonce, tag_length) = (&self.nonce, self.tag.len());
+        Ok(match self.shape {
+            MessageShape::Gcm => {
+                let mut iv = Iv::from(&nonce[..]);
+                if self.fixed_bits.is_some() {
+                    iv.set_made(nonce);
+                }
+                Params::Gcm { iv, aad, tag_bits: 8 * tag_length }
+            }
+            MessageShape::Ccm => {
+                Params::Ccm { data_length: self.data_length, nonce: nonce.clone(), aad, tag_length }
+            }
+            MessageShape::ChaCha20Poly1305 => Params::ChaCha20Poly1305 {
+                nonce: nonce[..].try_into().map_err(|_| Error::MechanismParamInvalid)?,
+                aad,
+            },
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn made(length: usize, fixed: usize) -> Result<Vec<u8>> {
+        let shape = MessageShape::Gcm;
+        let mut message = Message {
+            shape,
+            nonce: vec![0xa5; length],
+            fixed_bits: Some(fixed),
+            tag: vec![],
+            data_length: 0,
+        };
+        message.make_nonce(|_| Ok(())).map(|()| message.nonce)
+    }
+
+    #[test]
+    fn short_nonces_count_more() {
+        let mut counted = Vec::new();
+        for length in [13, 12, 11, 7] {
+            let mut message = Message {
+                shape: MessageShape::Ccm,
+                nonce: vec![0; length],
+                fixed_bits: Some(0),
+                tag: vec![],
+                data_length: 0,
+            };
+            let count = |nonces| {
+                counted.push(nonces);
+                Ok(())
+            };
+            message.make_nonce(count).unwrap();
+            assert_ne!(message.nonce, vec![0; length]);
+        }
+        assert_eq!(counted, [1, 1, 1 << 4, 1 << 20]);
+    }
+
+    #[test]
+    fn the_fixed_part_stays_and_the_rest_is_random() {
+        for (length, fixed) in [(12, 0), (16, 32), (16, 29), (20, 3), (256, 0)] {
+            let (one, two) = (made(length, fixed).unwrap(), made(length, fixed).unwrap());
+            assert_ne!(one, two);
+            let bit = |nonce: &[u8], place: usize| nonce[place / 8] >> (7 - place % 8) & 1;
+            for place in 0..fixed {
+                assert_eq!(bit(&one, place), bit(&[0xa5; 256], place), "{length} {fixed} {place}");
+            }
+            let tries: Vec<_> = (0..64).map(|_| made(length, fixed).unwrap()).collect();
+            for place in fixed..8 * length {
+                assert!(tries.iter().any(|nonce| bit(nonce, place) == 0), "{length} {fixed} {place}");
+                assert!(tries.iter().any(|nonce| bit(nonce, place) == 1), "{length} {fixed} {place}");
+            }
+        }
+        for (length, fixed) in [(12, 1), (11, 0), (16, 33), (0, 0), (12, 97), (12, usize::MAX)] {
+            assert_eq!(made(length, fixed), Err(Error::MechanismParamInvalid), "{length} {fixed}");
+        }
+    }
+}

@@ -1,0 +1,241 @@
+//! ML-DSA and HashML-DSA (PKCS#11 3.2 §6.67, FIPS 204): over a message, over a digest that the caller made, or over a
+//! message that is hashed first. Signatures may have a context, and are hedged unless the caller wants them
+//! deterministic. A mechanism number of Strongroom's own signs a message representative (μ) that the caller made, as
+//! AWS CloudHSM does (FIPS 204, Algorithm 7, step 6).
+
+use super::operation::{Whole, WholeVerify};
+use super::seeded;
+use super::{Key, Material, Mechanism, Params, Shape, Transform, UNUSED, Verifier, row};
+use crate::object::Object;
+use cryptoki_sys::*;
+use std::sync::Arc;
+use strongroom_base::error::{Error, Result};
+use strongroom_crypto::Hash;
+use strongroom_crypto::ml_dsa::{self, PrivateKey, PublicKey, Representative, SEED, Set};
+use strongroom_crypto::prehash::{PreHash, PreHasher};
+use strongroom_crypto::resumable::Resumable;
+
+pub(super) const KEYS: &[u64] = &[CKK_ML_DSA];
+/// Bytes of the public key: the standard's unit for ML-DSA.
+pub(super) const SIZES: (u64, u64) = (1312, 2592);
+
+seeded::parameter_sets!(CKP_ML_DSA_44: MlDsa44, CKP_ML_DSA_65: MlDsa65, CKP_ML_DSA_87: MlDsa87);
+
+pub(super) fn generate_pair(_: Params, public: &Object, _: &Object) -> Result<(Material, Material)> {
+    seeded::generate_pair::<PrivateKey>(parameter_set(public)?, SEED)
+}
+
+/// The choices in a parameter: whether the signature is deterministic, the context, the hash.
+pub(super) fn choices(params: Params) -> Result<(bool, Vec<u8>, Option<Hash>)> {
+    match params {
+        Params::None => Ok((false, Vec::new(), None)),
+        Params::SignContext { deterministic, context, hash } => Ok((deterministic, context, hash)),
+        _ => Err(Error::MechanismParamInvalid),
+    }
+}
+
+/// A message from which the representative is being made; `Gone` when that is done.
+enum Message {
+    Pure(ml_dsa::Message),
+    Hashed(PreHash, PreHasher),
+    Gone,
+}
+
+impl Message {
+    fn update(&mut self, data: &[u8]) {
+        match self {
+            Message::Pure(message) => message.update(data),
+            Message::Hashed(_, hasher) => hasher.update(data),
+            Message::Gone => {}
+        }
+    }
+
+    fn resumable(&mut self) -> Option<&mut dyn Resumable> {
+        if let Message::Hashed(_, hasher) = self { hasher.resumable() } else { None }
+    }
+
+    /// `of_digest` makes the representative from a digest.
+    fn finish(
+        &mut self,
+        of_digest: impl FnOnce(PreHash, &[u8]) -> Result<Representative>,
+    ) -> Result<Representative> {
+        match std::mem::replace(self, Message::Gone) {
+            Message::Pure(message) => Ok(message.finish()),
+            Message::Hashed(hash, hasher) => of_digest(hash, &hasher.finish()),
+            Message::Gone => Err(Error::GeneralError),
+        }
+    }
+}
+
+struct Signing {
+    key: Arc<Key>,
+    message: Message,
+    context: Vec<u8>,
+    deterministic: bool,
+    length: usize,
+}
+
+impl Transform for Signing {
+    fn update(&mut self, input: &[u8], _: &mut [u8]) -> Result<usize> {
+        self.message.update(input);
+        Ok(0)
+    }
+    fn finish_length(&self) -> usize {
+        self.length
+    }
+    fn finish(&mut self, out: &mut [u8]) -> Result<usize> {
+        let key = self.key.ml_dsa_private()?;
+        let what = self.message.finish(|hash, digest| key.of_digest(&self.context, hash, digest))?;
+        key.sign(&what, self.deterministic, &mut out[..self.length])?;
+        Ok(self.length)
+    }
+    fn resumable(&mut self) -> Option<&mut dyn Resumable> {
+        self.message.resumable()
+    }
+}
+
+/// `hash`: the message is hashed first.
+fn sign(key: Arc<Key>, params: Params, hash: Option<PreHash>) -> Result<Box<dyn Transform>> {
+    let (deterministic, context, _) = choices(params)?;
+    let private = key.ml_dsa_private()?;
+    let pure = private.message(&context)?;
+    let message = hash.map_or(Message::Pure(pure), |hash| Message::Hashed(hash, hash.start()));
+    let length = private.set().signature_length();
+    Ok(Box::new(Signing { key, message, context, deterministic, length }))
+}
+
+struct Verification {
+    key: Arc<Key>,
+    message: Message,
+    context: Vec<u8>,
+}
+
+impl Verifier for Verification {
+    fn update(&mut self, data: &[u8]) -> Result<()> {
+        self.message.update(data);
+        Ok(())
+    }
+    fn finish(&mut self, signature: &[u8]) -> Result<()> {
+        let key = self.key.ml_dsa_public()?;
+        let what = self.message.finish(|hash, digest| key.of_digest(&self.context, hash, digest))?;
+        key.verify(&what, signature)
+    }
+    fn resumable(&mut self) -> Option<&mut dyn Resumable> {
+        self.message.resumable()
+    }
+}
+
+fn verify(key: Arc<Key>, params: Params, hash: Option<PreHash>) -> Result<Box<dyn Verifier>> {
+    let (_, context, _) = choices(params)?;
+    let pure = key.ml_dsa_public()?.message(&context)?;
+    let message = hash.map_or(Message::Pure(pure), |hash| Message::Hashed(hash, hash.start()));
+    Ok(Box::new(Verification { key, message, context }))
+}
+
+/// The hash that a parameter must name.
+pub(super) fn named(hash: Option<Hash>) -> Result<PreHash> {
+    hash.map(PreHash::Plain).ok_or(Error::MechanismParamInvalid)
+}
+
+/// Signs data from which the representative follows at once: a digest, or the representative itself.
+fn sign_short(
+    key: Arc<Key>,
+    deterministic: bool,
+    representative: impl Fn(&PrivateKey, &[u8]) -> Result<Representative> + Send + 'static,
+) -> Result<Box<dyn Transform>> {
+    let length = key.ml_dsa_private()?.set().signature_length();
+    let work = move |data: &[u8], out: &mut [u8]| {
+        let key = key.ml_dsa_private()?;
+        key.sign(&representative(key, data)?, deterministic, &mut out[..length])?;
+        Ok(length)
+    };
+    Ok(Box::new(Whole::new(move |_| length, work)))
+}
+
+fn verify_short(
+    key: Arc<Key>,
+    representative: impl Fn(&PublicKey, &[u8]) -> Result<Representative> + Send + 'static,
+) -> Result<Box<dyn Verifier>> {
+    key.ml_dsa_public()?;
+    Ok(Box::new(WholeVerify::new(move |data, signature| {
+        let key = key.ml_dsa_public()?;
+        key.verify(&representative(key, data)?, signature)
+    })))
+}
+
+fn check_digest(hash: PreHash, digest: &[u8]) -> Result<()> {
+    if digest.len() == hash.length() { Ok(()) } else { Err(Error::DataLenRange) }
+}
+
+/// CKM_HASH_ML_DSA: the data is the digest.
+fn sign_digest(key: Arc<Key>, params: Params) -> Result<Box<dyn Transform>> {
+    let (deterministic, context, hash) = choices(params)?;
+    let hash = named(hash)?;
+    key.ml_dsa_private()?.message(&context)?;
+    sign_short(key, deterministic, move |key, digest| {
+        check_digest(hash, digest)?;
+        key.of_digest(&context, hash, digest)
+    })
+}
+
+fn verify_digest(key: Arc<Key>, params: Params) -> Result<Box<dyn Verifier>> {
+    let (_, context, hash) = choices(params)?;
+    let hash = named(hash)?;
+    key.ml_dsa_public()?.message(&context)?;
+    verify_short(key, move |key, digest| {
+        check_digest(hash, digest)?;
+        key.of_digest(&context, hash, digest)
+    })
+}
+
+/// Checks the parameter for a representative that the caller made ("external mu"), and returns whether the signature is
+/// deterministic. The context must be empty: it is already in the representative.
+fn external(params: Params) -> Result<bool> {
+    match choices(params)? {
+        (deterministic, context, _) if context.is_empty() => Ok(deterministic),
+        _ => Err(Error::MechanismParamInvalid),
+    }
+}
+
+fn given(data: &[u8]) -> Result<Representative> {
+    data.try_into().map_err(|_| Error::DataLenRange)
+}
+
+macro_rules! hashed {
+    ($id:ident, $hash:expr, $approved:expr) => {
+        row!($id, Shape::SignContext, KEYS, SIZES, $approved,
+            sign: |key, params| sign(key, params, Some($hash)),
+            verify: |key, params| verify(key, params, Some($hash)))
+    };
+}
+
+pub const ROWS: &[Mechanism] = &[
+    row!(CKM_ML_DSA_KEY_PAIR_GEN, Shape::None, KEYS, SIZES, true, generate_pair: generate_pair),
+    row!(CKM_ML_DSA, Shape::SignContext, KEYS, SIZES, true,
+        sign: |key, params| sign(key, params, None),
+        verify: |key, params| verify(key, params, None)),
+    row!(CKM_HASH_ML_DSA, Shape::HashSignContext, KEYS, SIZES, false, sign: sign_digest, verify: verify_digest),
+    Mechanism {
+        id: CKM_VENDOR_DEFINED | 0x5352_0001,
+        name: "CKM_STRONGROOM_ML_DSA_MU",
+        params: Shape::SignContext,
+        keys: KEYS,
+        sizes: SIZES,
+        sign: Some(|key, params| sign_short(key, external(params)?, |_, data| given(data))),
+        verify: Some(|key, params| {
+            external(params)?;
+            verify_short(key, |_, data| given(data))
+        }),
+        ..UNUSED
+    },
+    hashed!(CKM_HASH_ML_DSA_SHA224, PreHash::Plain(Hash::Sha224), false),
+    hashed!(CKM_HASH_ML_DSA_SHA256, PreHash::Plain(Hash::Sha256), true),
+    hashed!(CKM_HASH_ML_DSA_SHA384, PreHash::Plain(Hash::Sha384), true),
+    hashed!(CKM_HASH_ML_DSA_SHA512, PreHash::Plain(Hash::Sha512), true),
+    hashed!(CKM_HASH_ML_DSA_SHA3_224, PreHash::Plain(Hash::Sha3_224), false),
+    hashed!(CKM_HASH_ML_DSA_SHA3_256, PreHash::Plain(Hash::Sha3_256), true),
+    hashed!(CKM_HASH_ML_DSA_SHA3_384, PreHash::Plain(Hash::Sha3_384), true),
+    hashed!(CKM_HASH_ML_DSA_SHA3_512, PreHash::Plain(Hash::Sha3_512), true),
+    hashed!(CKM_HASH_ML_DSA_SHAKE128, PreHash::Shake128, true),
+    hashed!(CKM_HASH_ML_DSA_SHAKE256, PreHash::Shake256, true),
+];

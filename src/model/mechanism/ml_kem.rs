@@ -1,0 +1,26 @@
+//! ML-KEM (PKCS#11 3.2 §6.68, FIPS 203): a secret shared with the holder of the private key, by C_EncapsulateKey and
+//! C_DecapsulateKey.
+
+use super::seeded;
+use super::{Material, Mechanism, Params, Shape, row};
+use crate::object::Object;
+use cryptoki_sys::*;
+use strongroom_base::error::{Error, Result};
+use strongroom_crypto::ml_kem::{PrivateKey, PublicKey, SEED, Set};
+
+const KEYS: &[u64] = &[CKK_ML_KEM];
+/// Bytes of the public key: the standard's unit for ML-KEM.
+const SIZES: (u64, u64) = (800, 1568);
+
+seeded::parameter_sets!(CKP_ML_KEM_512: MlKem512, CKP_ML_KEM_768: MlKem768, CKP_ML_KEM_1024: MlKem1024);
+
+fn generate_pair(_: Params, public: &Object, _: &Object) -> Result<(Material, Material)> {
+    seeded::generate_pair::<PrivateKey>(parameter_set(public)?, SEED)
+}
+
+pub const ROWS: &[Mechanism] = &[
+    row!(CKM_ML_KEM_KEY_PAIR_GEN, Shape::None, KEYS, SIZES, true, generate_pair: generate_pair),
+    row!(CKM_ML_KEM, Shape::None, KEYS, SIZES, true,
+        encapsulate: |key, _| key.ml_kem_public()?.encapsulate(),
+        decapsulate: |key, _, ciphertext| key.ml_kem_private()?.decapsulate(ciphertext)),
+];

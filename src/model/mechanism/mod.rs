@@ -1,0 +1,356 @@
+//! Mechanisms: one const row each, one file per family. Everything that needs the list of mechanisms
+//! (C_GetMechanismList, C_GetMechanismInfo, CKA_ALLOWED_MECHANISMS, the table in the documentation, the test matrix)
+//! reads these rows; there is no second list.
+//!
+//! To add a mechanism, add a row to its family's file. To add a family, add a file, a `mod` line, and a line in
+//! [`FAMILIES`].
+
+mod aes;
+mod aes_modes;
+pub mod approval;
+mod blocks;
+mod chacha20;
+mod cloudhsm;
+mod cmac;
+pub mod consistency;
+mod dh;
+mod digest;
+mod ec;
+mod ecdh_aes;
+mod edwards;
+mod encrypted;
+mod gcm;
+mod hashed;
+mod hmac;
+mod hss;
+mod ike;
+pub mod import;
+mod joined;
+mod kdf;
+pub mod key;
+pub mod message;
+pub mod ml_dsa;
+pub mod ml_kem;
+mod montgomery;
+mod nonces;
+pub mod operation;
+pub mod params;
+pub mod prehashed;
+mod public;
+mod rsa;
+mod rsa_aes;
+#[cfg(any(test, feature = "testing"))]
+pub mod sample_params;
+mod secret;
+mod seeded;
+mod sha512_t;
+pub mod slh_dsa;
+mod stealing;
+pub mod strength;
+pub mod table;
+pub mod tls12;
+mod triple_des;
+pub mod weakness;
+mod xcbc;
+
+pub use key::Key;
+pub use message::{Message, MessageShape};
+pub use operation::{Transform, Verifier};
+pub use params::{Params, Shape};
+
+use crate::config::{Allowed, Switch};
+use crate::object::{AttributeType, Object, Template, Value};
+use approval::Unapproved;
+use cryptoki_sys::*;
+use once_cell::sync::Lazy;
+use std::sync::Arc;
+use strongroom_base::error::{Error, Result};
+use strongroom_crypto::{Direction, Edwards, Secret};
+
+/// The attributes that a mechanism gives to an object it makes: key material, and what is computed from it.
+pub type Material = Vec<(AttributeType, Value)>;
+
+pub type StartDigest = fn(Params) -> Result<Box<dyn Transform>>;
+pub type StartCipher = fn(Arc<Key>, Params, Direction) -> Result<Box<dyn Transform>>;
+pub type StartSign = fn(Arc<Key>, Params) -> Result<Box<dyn Transform>>;
+pub type StartVerify = fn(Arc<Key>, Params) -> Result<Box<dyn Verifier>>;
+/// Takes a signature that `sign` made, and returns the data in it.
+pub type StartRecover = fn(Arc<Key>, Params) -> Result<Box<dyn Transform>>;
+/// Makes the value of a secret key from its checked template.
+pub type Generate = fn(Params, &Object) -> Result<Secret>;
+/// Makes (public, private) material from the checked public and private templates.
+pub type GeneratePair = fn(Params, &Object, &Object) -> Result<(Material, Material)>;
+pub type Wrap = fn(&Arc<Key>, Params, &[u8]) -> Result<Secret>;
+pub type Unwrap = fn(&Arc<Key>, Params, &[u8]) -> Result<Secret>;
+/// As [`Unwrap`], but wrong padding is no error: it gives some key, always the same one for the same bytes. The slice
+/// has the lengths that a secret key may have, and this key has one of them; an empty slice allows any.
+pub type UnwrapSilently = fn(&Arc<Key>, &[u8], &[usize]) -> Result<Secret>;
+/// `length` is how many bytes the new key needs; `None` asks for all that the mechanism yields. If a call makes several
+/// keys, their bytes follow those of the first.
+pub type Derive = fn(&Arc<Key>, Params, Option<usize>) -> Result<Secret>;
+
+/// From a private key, two templates for its public key: the key material, and attributes that the caller's template
+/// may override.
+pub type PublicHalf = fn(&Key) -> Result<(Template, Template)>;
+
+/// A new shared secret for the holder of the private key: (ciphertext, secret).
+pub type Encapsulate = fn(&Arc<Key>, Params) -> Result<(Vec<u8>, Secret)>;
+/// From the ciphertext: the shared secret.
+pub type Decapsulate = fn(&Arc<Key>, Params, &[u8]) -> Result<Secret>;
+
+/// One mechanism. It can do what is `Some` here; the CKF_ flags are computed from that.
+pub struct Mechanism {
+    /// CKM_ number and name.
+    pub id: u64,
+    pub name: &'static str,
+    /// What its parameter looks like in C.
+    pub params: Shape,
+    /// CKK_ of the keys it takes or makes; empty for digests.
+    pub keys: &'static [u64],
+    /// Smallest and largest key, in the unit that the standard names for the mechanism: bits for RSA and EC, bytes for
+    /// most others (for ML-DSA, SLH-DSA and ML-KEM bytes of the public key). (0, 0) where there is none.
+    pub sizes: (u64, u64),
+    /// Approved by FIPS 140-3, if parameters and keys also pass the checks in `approval`. Signatures over digests that
+    /// the token did not make are not approved.
+    pub approved: bool,
+    pub digest: Option<StartDigest>,
+    pub cipher: Option<StartCipher>,
+    pub sign: Option<StartSign>,
+    pub verify: Option<StartVerify>,
+    /// The shape of each message's parameter, if the mechanism also encrypts messages.
+    pub message: Option<MessageShape>,
+    /// Reads the data out of a signature that contains it, so that it need not be sent beside the signature. `sign`
+    /// makes these signatures.
+    pub recover: Option<StartRecover>,
+    pub generate: Option<Generate>,
+    pub generate_pair: Option<GeneratePair>,
+    pub wrap: Option<Wrap>,
+    pub unwrap: Option<Unwrap>,
+    pub unwrap_silently: Option<UnwrapSilently>,
+    pub derive: Option<Derive>,
+    /// Derives a data object, which is no secret.
+    pub derive_data: Option<Derive>,
+    /// Makes the public key of a private key.
+    pub public_half: Option<PublicHalf>,
+    pub encapsulate: Option<Encapsulate>,
+    pub decapsulate: Option<Decapsulate>,
+    /// The switch without which the token does not have this mechanism.
+    pub needs: Option<Switch>,
+    /// The switch without which the mechanism wraps no keys.
+    pub wrap_needs: Option<Switch>,
+    /// The switch without which it unwraps no keys.
+    pub unwrap_needs: Option<Switch>,
+}
+
+/// A row that can do nothing. Each row starts from it and names only what it has.
+pub const UNUSED: Mechanism = Mechanism {
+    id: 0,
+    name: "",
+    params: Shape::None,
+    keys: &[],
+    sizes: (0, 0),
+    approved: false,
+    digest: None,
+    cipher: None,
+    sign: None,
+    verify: None,
+    message: None,
+    recover: None,
+    generate: None,
+    generate_pair: None,
+    wrap: None,
+    unwrap: None,
+    unwrap_silently: None,
+    derive: None,
+    derive_data: None,
+    public_half: None,
+    encapsulate: None,
+    decapsulate: None,
+    needs: None,
+    wrap_needs: None,
+    unwrap_needs: None,
+};
+
+/// Makes a row. Its name is that of its id, and what it can do is listed as `field: function`.
+macro_rules! row {
+    ($id:ident, $params:expr, $keys:expr, $sizes:expr, $approved:expr $(, $field:ident: $function:expr)+ $(,)?) => {
+        $crate::mechanism::Mechanism {
+            id: cryptoki_sys::$id as u64,
+            name: stringify!($id),
+            params: $params,
+            keys: $keys,
+            sizes: $sizes,
+            approved: $approved,
+            $($field: Some($function),)+
+            ..$crate::mechanism::UNUSED
+        }
+    };
+}
+use row;
+
+/// Every family, in the order of docs/reference/mechanisms.md.
+pub const FAMILIES: &[(&str, &[Mechanism])] = &[
+    ("RSA", rsa::PLAIN_ROWS),
+    ("RSA with a hash", rsa::HASHED_ROWS),
+    ("Elliptic curves", ec::ROWS),
+    ("Edwards curves", edwards::ROWS),
+    ("Montgomery curves", montgomery::ROWS),
+    ("Keys under elliptic curves", ecdh_aes::ROWS),
+    ("Diffie-Hellman", dh::ROWS),
+    ("Public keys of private ones", public::ROWS),
+    ("ML-DSA", ml_dsa::ROWS),
+    ("SLH-DSA", slh_dsa::ROWS),
+    ("HSS", hss::ROWS),
+    ("ML-KEM", ml_kem::ROWS),
+    ("AES", aes::ROWS),
+    ("Further modes of AES", aes_modes::ROWS),
+    ("AES with ciphertext stealing", stealing::ROWS),
+    ("AES-XCBC-MAC", xcbc::ROWS),
+    ("AWS CloudHSM's numbers", cloudhsm::ROWS),
+    ("ChaCha20", chacha20::ROWS),
+    ("Generic secrets", secret::ROWS),
+    ("HMAC", hmac::ROWS),
+    ("Key derivation", kdf::ROWS),
+    ("Keys of TLS 1.2", tls12::ROWS),
+    ("Keys of IKE", ike::ROWS),
+    ("Keys by a hash", hashed::ROWS),
+    ("Keys by encryption", encrypted::ROWS),
+    ("Keys joined and cut", joined::ROWS),
+    ("Triple DES", triple_des::ROWS),
+    ("Digests", digest::ROWS),
+    ("SHA-512/t", sha512_t::ROWS),
+];
+
+/// All rows, in table order.
+pub fn all() -> impl Iterator<Item = &'static Mechanism> {
+    FAMILIES.iter().flat_map(|(_, rows)| rows.iter())
+}
+
+/// The standard's numbers end here; vendors' numbers start far above.
+const STANDARD: usize = 0x4200;
+
+/// All rows, and for each standard number the place of its row plus one (0: no row).
+static PLACES: Lazy<(Vec<&'static Mechanism>, Box<[u16; STANDARD]>)> = Lazy::new(|| {
+    let rows: Vec<_> = all().collect();
+    let mut places = Box::new([0; STANDARD]);
+    for (row, place) in rows.iter().zip(1..=u16::MAX) {
+        if let Some(entry) = places.get_mut(row.id as usize) {
+            *entry = place;
+        }
+    }
+    (rows, places)
+});
+
+/// The row of a mechanism, or `MechanismInvalid`. Every operation asks for one, so it takes a single load.
+pub fn find(id: u64) -> Result<&'static Mechanism> {
+    let (rows, places) = &*PLACES;
+    match usize::try_from(id).ok().and_then(|id| places.get(id)) {
+        Some(0) => Err(Error::MechanismInvalid),
+        Some(place) => Ok(rows[usize::from(*place) - 1]),
+        None => rows.iter().find(|row| row.id == id).copied().ok_or(Error::MechanismInvalid),
+    }
+}
+
+fn on(needs: Option<Switch>, allowed: Allowed) -> bool {
+    needs.is_none_or(|switch| allowed.has(switch))
+}
+
+/// Prime fields; curves given by OID or name; points written uncompressed, and read compressed too.
+const EC_FLAGS: u64 = CKF_EC_F_P | CKF_EC_OID | CKF_EC_CURVENAME | CKF_EC_UNCOMPRESS | CKF_EC_COMPRESS;
+
+impl Mechanism {
+    /// CKF_ENCRYPT and so on, computed from what the row can do; EC flags for EC families.
+    pub fn flags(&self) -> u64 {
+        let can = [
+            (self.digest.is_some(), CKF_DIGEST),
+            (self.cipher.is_some(), CKF_ENCRYPT | CKF_DECRYPT),
+            (self.sign.is_some(), CKF_SIGN),
+            (self.verify.is_some(), CKF_VERIFY),
+            (self.message.is_some(), CKF_MESSAGE_ENCRYPT | CKF_MESSAGE_DECRYPT | CKF_MULTI_MESSAGE),
+            (self.sign.is_some(), CKF_MESSAGE_SIGN | CKF_MULTI_MESSAGE),
+            (self.verify.is_some(), CKF_MESSAGE_VERIFY | CKF_MULTI_MESSAGE),
+            (self.recover.is_some(), CKF_SIGN_RECOVER | CKF_VERIFY_RECOVER),
+            (self.generate.is_some(), CKF_GENERATE),
+            (self.generate_pair.is_some(), CKF_GENERATE_KEY_PAIR),
+            (self.wrap.is_some(), CKF_WRAP),
+            (self.unwrap.is_some() || self.unwrap_silently.is_some(), CKF_UNWRAP),
+            (self.derive.or(self.derive_data).is_some() || self.public_half.is_some(), CKF_DERIVE),
+            (self.encapsulate.is_some(), CKF_ENCAPSULATE),
+            (self.decapsulate.is_some(), CKF_DECAPSULATE),
+            (self.keys.contains(&CKK_EC), EC_FLAGS),
+            (self.keys.contains(&CKK_EC_EDWARDS), CKF_EC_OID | CKF_EC_CURVENAME),
+            (self.keys.contains(&CKK_EC_MONTGOMERY), CKF_EC_OID | CKF_EC_CURVENAME),
+        ];
+        can.iter().filter(|(can, _)| *can).fold(0, |flags, (_, flag)| flags | *flag)
+    }
+
+    /// The flags on a token with these switches; 0 if the token does not have this mechanism.
+    pub fn flags_where(&self, allowed: Allowed) -> u64 {
+        if !on(self.needs, allowed) || allowed.is_approved_only() && approval::mechanism(self).is_err() {
+            return 0;
+        }
+        let off = |needs, flag| if on(needs, allowed) { 0 } else { flag };
+        self.flags() & !off(self.wrap_needs, CKF_WRAP) & !off(self.unwrap_needs, CKF_UNWRAP)
+    }
+
+    /// Whether the mechanism fills up a key with zeros before it wraps the key.
+    pub fn fills_with_zeros(&self) -> bool {
+        matches!(self.id, CKM_AES_KEY_WRAP | cloudhsm::KEY_WRAP_NO_PAD)
+    }
+
+    /// The key sizes that C_GetMechanismInfo reports. The standard's unit for a mechanism is not always that of its
+    /// keys, and for some mechanisms the sizes are those of the keys that they make.
+    pub fn reported_key_sizes(&self) -> (u64, u64) {
+        let (least, most) = self.sizes;
+        match self.id {
+            CKM_SP800_108_COUNTER_KDF
+            | CKM_SP800_108_FEEDBACK_KDF
+            | CKM_SP800_108_DOUBLE_PIPELINE_KDF
+            | CKM_CHACHA20 => (8 * least, 8 * most),
+            CKM_TLS12_MASTER_KEY_DERIVE_DH | CKM_TLS12_EXTENDED_MASTER_KEY_DERIVE_DH => {
+                (tls12::MASTER as u64, tls12::MASTER as u64)
+            }
+            CKM_HSS => (0, 0),
+            _ => (least, most),
+        }
+    }
+
+    /// The mechanism that makes a pair with this public template. Programs for AWS CloudHSM ask for Ed25519 keys by
+    /// CKM_EC_KEY_PAIR_GEN; the curve in the template shows that they mean CKM_EC_EDWARDS_KEY_PAIR_GEN.
+    pub fn of_pair(&'static self, public: &Template) -> &'static Mechanism {
+        let is_edwards = |(kind, value): &(AttributeType, Value)| {
+            *kind == CKA_EC_PARAMS
+                && value.bytes().is_some_and(|params| Edwards::from_params(params).is_some())
+        };
+        if self.id == CKM_EC_KEY_PAIR_GEN && public.iter().any(is_edwards) {
+            return find(CKM_EC_EDWARDS_KEY_PAIR_GEN).unwrap_or(self);
+        }
+        self
+    }
+
+    /// `MechanismInvalid` if a switch is off that the mechanism needs for the use that `flag` (CKF_…) names, or if the
+    /// token serves only approved mechanisms and this one is not approved.
+    pub fn check_on(&self, allowed: Allowed, flag: u64) -> Result<()> {
+        if allowed.is_approved_only() {
+            approval::mechanism(self).map_err(Unapproved::refused)?;
+        }
+        let of_flag = match flag {
+            CKF_WRAP => self.wrap_needs,
+            CKF_UNWRAP => self.unwrap_needs,
+            _ => None,
+        };
+        let off = |needs| if on(needs, allowed) { None } else { needs };
+        match off(self.needs).or_else(|| off(of_flag)) {
+            None => Ok(()),
+            Some(switch) => Err(Error::MechanismInvalid.because(format_args!(
+                "{} needs `{} = true` in [slot.allow]. Its risk: {}",
+                self.name,
+                switch.name(),
+                switch.attack(),
+            ))),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

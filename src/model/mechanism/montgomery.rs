@@ -1,0 +1,59 @@
+//! X25519 and X448 (PKCS#11 3.2 §6.3, RFC 7748): keys that agree on secrets. The mechanism for that is ECDH, in `ec`.
+
+use super::import::{beside_point, pair, plain_octets, public_half, unknown_curve};
+use super::{Key, Material, Mechanism, Params, Shape, row};
+use crate::object::{Object, Value};
+use cryptoki_sys::*;
+use strongroom_base::error::{Error, Result};
+use strongroom_crypto::{Montgomery, Secret};
+
+const KEYS: &[u64] = &[CKK_EC_MONTGOMERY];
+
+/// The curve of a Montgomery key's CKA_EC_PARAMS: RFC 8410's OID, or a curve's name.
+pub(super) fn curve(object: &Object) -> Result<Montgomery> {
+    let params = object.bytes(CKA_EC_PARAMS);
+    Montgomery::from_params(params).ok_or_else(|| unknown_curve(params))
+}
+
+fn private_material(curve: Montgomery, value: Secret) -> Result<Material> {
+    let mut material = public_half(curve.oid_der(), &curve.public(&value)?);
+    material.push((CKA_VALUE, Value::Secret(value)));
+    Ok(material)
+}
+
+/// Checks an imported key, and returns the attributes that follow from it.
+pub(super) fn examine(object: &Object) -> Result<Material> {
+    let curve = curve(object)?;
+    if object.class() == CKO_PUBLIC_KEY {
+        let point = plain_octets(curve.length(), object.bytes(CKA_EC_POINT))?;
+        // With a point of small order, every key agrees on the same secret: zero.
+        curve.agree(&vec![9; curve.length()], point).map_err(|_| Error::AttributeValueInvalid)?;
+        return Ok(public_half(curve.oid_der(), point));
+    }
+    let material = private_material(curve, Secret::from(object.bytes(CKA_VALUE)))?;
+    beside_point(object, curve.length(), material)
+}
+
+/// The attributes of an unwrapped private key.
+pub(super) fn unwrapped(curve: Montgomery, value: Secret) -> Result<Material> {
+    let mut material = private_material(curve, value)?;
+    material.push((CKA_EC_PARAMS, Value::Bytes(curve.oid_der().to_vec())));
+    Ok(material)
+}
+
+fn generate_pair(_: Params, public: &Object, _: &Object) -> Result<(Material, Material)> {
+    let curve = curve(public)?;
+    Ok(pair(public, private_material(curve, Secret::random(curve.length())?)?))
+}
+
+/// The secret shared with a peer, whose point comes bare or in an OCTET STRING.
+pub(super) fn agree(key: &Key, peer: &[u8]) -> Result<Secret> {
+    let curve = curve(key.object())?;
+    let peer = plain_octets(curve.length(), peer).map_err(|_| Error::MechanismParamInvalid)?;
+    curve.agree(key.value(), peer)
+}
+
+pub const ROWS: &[Mechanism] = &[row!(
+    CKM_EC_MONTGOMERY_KEY_PAIR_GEN, Shape::None, KEYS, (255, 448), false,
+    generate_pair: generate_pair
+)];

@@ -1,0 +1,435 @@
+//! Mechanism parameters as owned values; `ffi` fills them by the row's [`Shape`].
+
+use crate::object::Template;
+use strongroom_base::error::{Error, Result};
+use strongroom_crypto::derive::Agreement;
+use strongroom_crypto::sp800_108::Number;
+use strongroom_crypto::{Hash, Secret};
+
+/// What the parameter of a mechanism looks like in C.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Shape {
+    /// No parameter. Whatever the caller passes in its place is ignored.
+    None,
+    /// Exactly this many bytes: an IV.
+    Iv(usize),
+    /// None, or exactly this many bytes: the IV of a key wrap.
+    OptionalIv(usize),
+    /// CK_MAC_GENERAL_PARAMS: a CK_ULONG.
+    MacLength,
+    /// CK_RSA_PKCS_PSS_PARAMS.
+    Pss,
+    /// CK_RSA_PKCS_OAEP_PARAMS.
+    Oaep,
+    /// CK_RSA_AES_KEY_WRAP_PARAMS.
+    RsaAes,
+    /// CK_AES_CTR_PARAMS.
+    Ctr,
+    /// CK_GCM_PARAMS, with or without ulIvBits (48 or 40 bytes).
+    Gcm,
+    /// CK_CCM_PARAMS.
+    Ccm,
+    /// CK_SALSA20_CHACHA20_POLY1305_PARAMS.
+    ChaCha20Poly1305,
+    /// CK_CHACHA20_PARAMS.
+    ChaCha20,
+    /// CK_ECDH1_DERIVE_PARAMS.
+    Ecdh,
+    /// CK_ECDH_AES_KEY_WRAP_PARAMS.
+    EcdhAes,
+    /// The peer's public value as it is, of any length.
+    PublicValue,
+    /// None, or CK_EDDSA_PARAMS.
+    Eddsa,
+    /// CK_HKDF_PARAMS.
+    Hkdf,
+    /// CK_SP800_108_KDF_PARAMS.
+    Kdf,
+    /// CK_SP800_108_FEEDBACK_KDF_PARAMS.
+    FeedbackKdf,
+    /// AWS CloudHSM's own CK_SP800_108_KDF_PARAMS.
+    CloudHsmKdf,
+    /// CK_PKCS5_PBKD2_PARAMS2, or CK_PKCS5_PBKD2_PARAMS, which has a pointer to the password's length.
+    Pbkdf2,
+    /// CK_OBJECT_HANDLE of another key.
+    KeyHandle,
+    /// CK_KEY_DERIVATION_STRING_DATA.
+    StringData,
+    /// CK_AES_CBC_ENCRYPT_DATA_PARAMS.
+    CbcData,
+    /// CK_EXTRACT_PARAMS: a CK_ULONG.
+    BitPosition,
+    /// CK_TLS12_MASTER_KEY_DERIVE_PARAMS.
+    TlsMaster,
+    /// CK_TLS12_MASTER_KEY_DERIVE_PARAMS whose pVersion is NULL.
+    TlsMasterDh,
+    /// CK_TLS12_EXTENDED_MASTER_KEY_DERIVE_PARAMS.
+    TlsExtendedMaster,
+    /// CK_TLS12_EXTENDED_MASTER_KEY_DERIVE_PARAMS whose pVersion is NULL.
+    TlsExtendedMasterDh,
+    /// CK_TLS12_KEY_MAT_PARAMS.
+    TlsKeys,
+    /// CK_TLS12_KEY_MAT_PARAMS. No initialisation vectors are made, whatever it says about them.
+    TlsSafeKeys,
+    /// CK_TLS_KDF_PARAMS.
+    TlsKdf,
+    /// CK_TLS_MAC_PARAMS.
+    TlsMac,
+    /// CK_IKE_PRF_DERIVE_PARAMS.
+    IkePrf,
+    /// CK_IKE1_PRF_DERIVE_PARAMS.
+    Ike1Prf,
+    /// CK_IKE1_EXTENDED_DERIVE_PARAMS.
+    Ike1Extended,
+    /// CK_IKE2_PRF_PLUS_DERIVE_PARAMS.
+    Ike2PrfPlus,
+    /// None, or CK_SIGN_ADDITIONAL_CONTEXT.
+    SignContext,
+    /// CK_HASH_SIGN_ADDITIONAL_CONTEXT.
+    HashSignContext,
+}
+
+/// A parameter that owns its bytes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum Params {
+    #[default]
+    None,
+    Iv(Vec<u8>),
+    MacLength(usize),
+    /// Hash of the message, hash of MGF1, salt length in bytes.
+    Pss {
+        hash: Hash,
+        mgf: Hash,
+        salt_length: usize,
+    },
+    /// Hash, hash of MGF1, label (encoding parameter).
+    Oaep {
+        hash: Hash,
+        mgf: Hash,
+        label: Vec<u8>,
+    },
+    /// Bits of the intermediate AES key that wraps the key; the rest is for OAEP, which encrypts the AES key.
+    RsaAes {
+        key_bits: usize,
+        hash: Hash,
+        mgf: Hash,
+        label: Vec<u8>,
+    },
+    /// ulCounterBits, and the first counter block.
+    Ctr {
+        counter_bits: u32,
+        block: [u8; 16],
+    },
+    /// IV, additional data, tag length in bits.
+    Gcm {
+        iv: Iv,
+        aad: Vec<u8>,
+        tag_bits: usize,
+    },
+    /// Length of the data in bytes, nonce, additional data, tag length in bytes.
+    Ccm {
+        data_length: usize,
+        nonce: Vec<u8>,
+        aad: Vec<u8>,
+        tag_length: usize,
+    },
+    ChaCha20Poly1305 {
+        nonce: [u8; 12],
+        aad: Vec<u8>,
+    },
+    /// The number of the first block, and a nonce of 8, 12 or 24 bytes.
+    ChaCha20 {
+        block: u64,
+        nonce: Vec<u8>,
+    },
+    /// KDF (`None`: CKD_NULL), shared data, the peer's point (raw or in an OCTET STRING).
+    Ecdh {
+        kdf: Option<Agreement>,
+        shared: Vec<u8>,
+        public: Vec<u8>,
+    },
+    /// Bits of the intermediate AES key that wraps the key; KDF and shared data as for ECDH.
+    EcdhAes {
+        key_bits: usize,
+        kdf: Option<Agreement>,
+        shared: Vec<u8>,
+    },
+    Eddsa {
+        prehash: bool,
+        context: Vec<u8>,
+    },
+    /// The signature is hedged unless `deterministic`. `hash` made the digest, if the parameter names one.
+    SignContext {
+        deterministic: bool,
+        context: Vec<u8>,
+        hash: Option<Hash>,
+    },
+    /// Which halves of HKDF run, and the salt (`None`: zeros).
+    Hkdf {
+        extract: bool,
+        expand: bool,
+        hash: Hash,
+        salt: Option<Input>,
+        info: Vec<u8>,
+    },
+    Kdf(Kdf),
+    /// Data or a key to join to the base key, or the peer's public value for Diffie-Hellman.
+    Other(Input),
+    /// An IV, and the data whose ciphertext becomes the key.
+    CbcData {
+        iv: [u8; 16],
+        data: Vec<u8>,
+    },
+    BitPosition(usize),
+    TlsSecret(TlsSecret),
+    TlsKeys(TlsKeys),
+    /// For the verify_data of a `finished` message: its length in bytes, and whether the server sends it.
+    TlsMac {
+        hash: Hash,
+        length: usize,
+        server: bool,
+    },
+    Ike(Ike),
+    Pbkdf2 {
+        hash: Hash,
+        password: Secret,
+        salt: Vec<u8>,
+        iterations: u32,
+    },
+}
+
+impl Params {
+    /// Whether the IV of AES-GCM is 12 zeros. Some programs mean by it that the token shall put an IV there.
+    pub fn has_blank_iv(&self) -> bool {
+        matches!(self, Params::Gcm { iv, .. } if iv.is_blank())
+    }
+
+    /// Whether the token made the IV of AES-GCM.
+    pub fn has_made_iv(&self) -> bool {
+        matches!(self, Params::Gcm { iv, .. } if iv.is_made())
+    }
+
+    /// How a pseudo-random function runs over the values of keys; `None` if it does not. If it runs over nothing else
+    /// (`alone`), its result is also a step of other derivations. If it is a cipher's MAC (`by_cipher`), whoever has
+    /// the cipher's key can compute the values from the result.
+    pub fn runs_over_keys(&self) -> Option<OverKeys> {
+        let (prf, keys, alone) = match self {
+            Params::Ike(ike) => {
+                let keys = ike.data_as_key || !ike.keys.is_empty();
+                (ike.prf, keys, ike.data_as_key || ike.data.is_empty())
+            }
+            Params::Kdf(kdf) => {
+                let alone = kdf.fields.iter().all(|field| field.is_key() || field.is_nothing());
+                (kdf.prf, kdf.fields.iter().any(KdfField::is_key), alone && kdf.initial.is_empty())
+            }
+            _ => return None,
+        };
+        keys.then_some(OverKeys { alone, by_cipher: !matches!(prf, Prf::Hmac(_)) })
+    }
+
+    /// Bits of an authentication tag whose length the caller chooses.
+    pub fn tag_bits(&self) -> Option<usize> {
+        match self {
+            Params::Gcm { tag_bits, .. } => Some(*tag_bits),
+            Params::Ccm { tag_length, .. } => Some(8 * tag_length),
+            _ => None,
+        }
+    }
+
+    /// Bits of the intermediate AES key between a wrapping key and the key it wraps, where the caller chooses them.
+    pub fn bits_between(&self) -> Option<u64> {
+        match self {
+            Params::RsaAes { key_bits, .. } | Params::EcdhAes { key_bits, .. } => Some(*key_bits as u64),
+            _ => None,
+        }
+    }
+
+    /// The inputs that may be keys, for the session to look up.
+    pub fn inputs<'a>(&'a mut self) -> Vec<&'a mut Input> {
+        match self {
+            Params::Hkdf { extract: true, salt, .. } => salt.iter_mut().collect(),
+            Params::Other(input) => vec![input],
+            Params::Ike(ike) => ike.keys.iter_mut().collect(),
+            Params::Kdf(kdf) => {
+                let data = |field: &'a mut KdfField| match field {
+                    KdfField::Data(input) => Some(input),
+                    _ => None,
+                };
+                kdf.fields.iter_mut().filter_map(data).collect()
+            }
+            _ => Vec::new(),
+        }
+    }
+}
+
+/// See [`Params::runs_over_keys`].
+pub struct OverKeys {
+    pub alone: bool,
+    pub by_cipher: bool,
+}
+
+/// Bytes that the caller gave, or the value of one of their keys.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Input {
+    Bytes(Vec<u8>),
+    /// A key by its handle, before the session has looked it up.
+    Key(u64),
+    Value(Secret),
+}
+
+impl Input {
+    pub fn is_key(&self) -> bool {
+        !matches!(self, Input::Bytes(_))
+    }
+}
+
+impl Input {
+    pub fn bytes(&self) -> Result<&[u8]> {
+        match self {
+            Input::Bytes(bytes) => Ok(bytes),
+            Input::Value(value) => Ok(value),
+            Input::Key(_) => Err(Error::GeneralError),
+        }
+    }
+}
+
+/// A secret that TLS 1.2's pseudo-random function makes. `seed` begins with the label.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TlsSecret {
+    pub hash: Hash,
+    pub seed: Vec<u8>,
+    /// Whether it is a master secret.
+    pub master: bool,
+}
+
+/// TLS 1.2's key block: how many bytes a MAC key, a key and an initialisation vector have. The block has two of each.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TlsKeys {
+    pub hash: Hash,
+    pub seed: Vec<u8>,
+    pub mac: usize,
+    pub key: usize,
+    pub vector: usize,
+}
+
+/// The parameter of an IKE derivation: the pseudo-random function runs over the values of `keys`, then over `data`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Ike {
+    pub prf: Prf,
+    pub keys: Vec<Input>,
+    pub data: Vec<u8>,
+    /// Swaps the two: `keys` and `data` are the function's key, and it runs over the base key.
+    pub data_as_key: bool,
+    /// What the new key is unless its template says otherwise. If this is empty, the template must name the key type.
+    pub makes: Template,
+}
+
+/// The parameter of the SP 800-108 mechanisms.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Kdf {
+    pub prf: Prf,
+    pub fields: Vec<KdfField>,
+    /// The IV of feedback mode.
+    pub initial: Vec<u8>,
+    /// Templates of the keys that are derived after the first.
+    pub more: Vec<Template>,
+    /// Lengths of these further keys in bytes. The session fills them in.
+    pub lengths: Vec<usize>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Prf {
+    Hmac(Hash),
+    AesCmac,
+    /// Only for IKE.
+    AesXcbc,
+}
+
+impl Prf {
+    /// Length of its result in bytes.
+    pub fn length(self) -> usize {
+        match self {
+            Prf::Hmac(hash) => hash.length(),
+            Prf::AesCmac | Prf::AesXcbc => 16,
+        }
+    }
+}
+
+/// A CK_PRF_DATA_PARAM.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum KdfField {
+    /// The iteration variable: a counter in counter mode, `None` in the others.
+    Iteration(Option<Number>),
+    Counter(Number),
+    Length {
+        format: Number,
+        segments: bool,
+    },
+    Data(Input),
+}
+
+impl KdfField {
+    fn is_key(&self) -> bool {
+        matches!(self, KdfField::Data(input) if input.is_key())
+    }
+
+    fn is_nothing(&self) -> bool {
+        matches!(self, KdfField::Iteration(None))
+            || matches!(self, KdfField::Data(Input::Bytes(bytes)) if bytes.is_empty())
+    }
+}
+
+/// An IV. It needs no allocation up to 16 bytes, and few are longer.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Iv {
+    /// The whole IV, if it is longer than `short`.
+    long: Vec<u8>,
+    short: [u8; 16],
+    length: u8,
+    /// Whether the token made it, at random.
+    made: bool,
+}
+
+impl Iv {
+    /// Takes an IV that the token made.
+    pub fn set_made(&mut self, bytes: &[u8]) {
+        self.set(bytes);
+        self.made = true;
+    }
+
+    pub fn is_made(&self) -> bool {
+        self.made
+    }
+
+    /// Whether it is 12 zeros that the caller gave.
+    pub fn is_blank(&self) -> bool {
+        **self == [0; 12] && !self.made
+    }
+
+    /// Takes the bytes in place: an IV that was just written byte by byte is slow to move as a whole.
+    pub fn set(&mut self, bytes: &[u8]) {
+        self.made = false;
+        match self.short.get_mut(..bytes.len()) {
+            Some(room) => {
+                room.copy_from_slice(bytes);
+                (self.length, self.long) = (bytes.len() as u8, Vec::new());
+            }
+            None => self.long = bytes.to_vec(),
+        }
+    }
+}
+
+impl From<&[u8]> for Iv {
+    fn from(bytes: &[u8]) -> Self {
+        let mut iv = Iv::default();
+        iv.set(bytes);
+        iv
+    }
+}
+
+impl std::ops::Deref for Iv {
+    type Target = [u8];
+    fn deref(&self) -> &[u8] {
+        if self.long.is_empty() { &self.short[..usize::from(self.length)] } else { &self.long }
+    }
+}

@@ -1,0 +1,52 @@
+//! CKM_PUB_KEY_FROM_PRIV_KEY (PKCS#11 3.2 §6.43): makes the public key of a private key that came without one, as in
+//! many key files. To add a type of key, add an arm in [`half`].
+
+use super::{Key, Mechanism, Shape, row};
+use crate::object::{AttributeType, Template, Value};
+use cryptoki_sys::*;
+use strongroom_base::error::{Error, Result};
+use strongroom_crypto::der::Reader;
+use strongroom_crypto::pkcs8;
+
+const KEYS: &[u64] =
+    &[CKK_RSA, CKK_EC, CKK_EC_EDWARDS, CKK_EC_MONTGOMERY, CKK_DH, CKK_ML_DSA, CKK_SLH_DSA, CKK_ML_KEM];
+
+/// Attributes that a public key takes from its private key, unless the caller's template says otherwise: (public,
+/// private).
+const FOLLOWS: [(AttributeType, AttributeType); 11] = [
+    (CKA_ENCRYPT, CKA_DECRYPT),
+    (CKA_VERIFY, CKA_SIGN),
+    (CKA_VERIFY_RECOVER, CKA_SIGN_RECOVER),
+    (CKA_WRAP, CKA_UNWRAP),
+    (CKA_ENCAPSULATE, CKA_DECAPSULATE),
+    (CKA_DERIVE, CKA_DERIVE),
+    (CKA_ID, CKA_ID),
+    (CKA_START_DATE, CKA_START_DATE),
+    (CKA_END_DATE, CKA_END_DATE),
+    (CKA_SUBJECT, CKA_SUBJECT),
+    (CKA_ALLOWED_MECHANISMS, CKA_ALLOWED_MECHANISMS),
+];
+
+/// Two templates for the public key of a private key: the key material, and the attributes in [`FOLLOWS`].
+fn half(key: &Key) -> Result<(Template, Template)> {
+    let object = key.object();
+    let bytes = |kind| (kind, Value::Bytes(object.bytes(kind).to_vec()));
+    let own = pkcs8::public_bits(object.bytes(CKA_PUBLIC_KEY_INFO)).ok_or(Error::GeneralError)?;
+    let material = match key.key_type().ok_or(Error::KeyTypeInconsistent)? {
+        CKK_RSA => vec![bytes(CKA_MODULUS), bytes(CKA_PUBLIC_EXPONENT)],
+        CKK_DH => {
+            let value = Reader::new(own).unsigned().ok_or(Error::GeneralError)?;
+            vec![bytes(CKA_PRIME), bytes(CKA_BASE), (CKA_VALUE, Value::Bytes(value.to_vec()))]
+        }
+        CKK_EC | CKK_EC_EDWARDS | CKK_EC_MONTGOMERY => vec![bytes(CKA_EC_PARAMS), bytes(CKA_EC_POINT)],
+        _ => {
+            let set = object.get(CKA_PARAMETER_SET).cloned().ok_or(Error::GeneralError)?;
+            vec![(CKA_PARAMETER_SET, set), (CKA_VALUE, Value::Bytes(own.to_vec()))]
+        }
+    };
+    let same = |(public, private): (_, AttributeType)| Some((public, object.get(private)?.clone()));
+    Ok((material, FOLLOWS.into_iter().filter_map(same).collect()))
+}
+
+pub const ROWS: &[Mechanism] =
+    &[row!(CKM_PUB_KEY_FROM_PRIV_KEY, Shape::None, KEYS, (0, 0), true, public_half: half)];

@@ -1,0 +1,52 @@
+//! CKM_RSA_AES_KEY_WRAP (PKCS#11 3.2 §6.1.18): wraps a key of any size under an RSA key, as customers do to bring keys
+//! to HSMs and clouds. A new AES key wraps the key (RFC 5649), and RSA-OAEP encrypts the AES key, which comes first in
+//! the result. The mechanism's row is in `rsa`.
+
+use super::{Key, Params};
+use std::sync::Arc;
+use strongroom_base::error::{Error, Result};
+use strongroom_crypto::{Hash, Secret, aes};
+
+/// Bytes of the AES key, then OAEP's hash, MGF1's hash and the label.
+fn checked(params: Params) -> Result<(usize, Hash, Hash, Vec<u8>)> {
+    match params {
+        Params::RsaAes { key_bits: bits @ (128 | 192 | 256), hash, mgf, label } => {
+            Ok((bits / 8, hash, mgf, label))
+        }
+        _ => Err(Error::MechanismParamInvalid),
+    }
+}
+
+pub fn wrap(key: &Arc<Key>, params: Params, plain: &[u8]) -> Result<Secret> {
+    let (length, hash, mgf, label) = checked(params)?;
+    let (public, between) = (key.rsa_public()?, Secret::random(length)?);
+    let mut wrapped = vec![0; public.length()];
+    public.encrypt_oaep(hash, mgf, &label, &between, &mut wrapped)?;
+    wrapped.extend_from_slice(&aes::key_wrap::wrap(&between, true, plain)?);
+    Ok(Secret::from(wrapped))
+}
+
+/// The AES key may have another length than the parameter says: clients pass any, and decryption shows the right one.
+pub fn unwrap(key: &Arc<Key>, params: Params, wrapped: &[u8]) -> Result<Secret> {
+    let (_, hash, mgf, label) = checked(params)?;
+    let private = key.rsa_private()?;
+    let (first, rest) = wrapped
+        .split_at_checked(private.length())
+        .filter(|(_, rest)| rest.len() >= 16 && rest.len().is_multiple_of(8))
+        .ok_or(Error::EncryptedDataLenRange)?;
+    // All that can be wrong inside gives one error: showing which step failed would be an oracle.
+    let between = private.decrypt_oaep(hash, mgf, &label, first).map_err(inside)?;
+    if !matches!(between.len(), 16 | 24 | 32) {
+        return Err(Error::EncryptedDataInvalid);
+    }
+    aes::key_wrap::unwrap(&between, true, rest).map_err(inside)
+}
+
+fn inside(error: Error) -> Error {
+    match error {
+        Error::DataInvalid | Error::DataLenRange | Error::EncryptedDataLenRange => {
+            Error::EncryptedDataInvalid
+        }
+        other => other,
+    }
+}

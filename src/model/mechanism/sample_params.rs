@@ -1,0 +1,101 @@
+//! A valid parameter for every mechanism, for the tests of this crate and of the key rules.
+
+use super::params::{Ike, Input, Kdf, KdfField, Prf, TlsKeys, TlsSecret};
+use super::{Mechanism, Params, Shape};
+use cryptoki_sys::CKM_AES_GMAC;
+use strongroom_crypto::derive::Agreement;
+use strongroom_crypto::{Hash, Secret};
+
+/// A parameter of the row's shape for `length` bytes of data.
+pub fn params_for(row: &Mechanism, length: usize) -> Params {
+    match row.params {
+        // GMAC signs the additional data, so the parameter has none.
+        Shape::Gcm if row.id == CKM_AES_GMAC => gcm(&[3; 12], b"", 120),
+        Shape::Gcm if row.name == "CKM_CLOUDHSM_AES_GCM" => gcm(&[], b"seen", 120),
+        Shape::None | Shape::OptionalIv(_) | Shape::Eddsa => Params::None,
+        Shape::Iv(length) => Params::Iv((1..=u8::MAX).cycle().take(length).collect()),
+        // The parameter is t, in bits, and the result is that long.
+        Shape::MacLength if row.name.starts_with("CKM_SHA512_T") => Params::MacLength(200),
+        Shape::MacLength => Params::MacLength(7),
+        Shape::CbcData => Params::CbcData { iv: [7; 16], data: vec![3; 48] },
+        Shape::ChaCha20 => Params::ChaCha20 { block: 1, nonce: vec![3; 12] },
+        Shape::TlsKeys | Shape::TlsSafeKeys => {
+            Params::TlsKeys(TlsKeys { hash: Hash::Sha256, seed: vec![3; 77], mac: 20, key: 16, vector: 16 })
+        }
+        Shape::TlsMac => Params::TlsMac { hash: Hash::Sha256, length: 12, server: true },
+        Shape::TlsMaster
+        | Shape::TlsMasterDh
+        | Shape::TlsExtendedMaster
+        | Shape::TlsExtendedMasterDh
+        | Shape::TlsKdf => Params::TlsSecret(TlsSecret {
+            hash: Hash::Sha256,
+            seed: vec![3; 77],
+            master: row.params != Shape::TlsKdf,
+        }),
+        Shape::IkePrf | Shape::Ike1Prf | Shape::Ike1Extended | Shape::Ike2PrfPlus => Params::Ike(Ike {
+            prf: Prf::Hmac(Hash::Sha256),
+            keys: vec![],
+            data: b"data".to_vec(),
+            data_as_key: false,
+            makes: Vec::new(),
+        }),
+        Shape::KeyHandle | Shape::StringData => Params::Other(Input::Bytes(b"data".to_vec())),
+        Shape::BitPosition => Params::BitPosition(9),
+        Shape::Pss => {
+            // CKM_SHA256_RSA_PKCS_PSS takes only SHA-256, and so on; CKM_RSA_PKCS_PSS takes any hash.
+            let fits = |hash: &Hash| {
+                let named = format!("{hash:?}").to_uppercase();
+                row.name.starts_with(&format!("CKM_{named}_RSA"))
+            };
+            let hash = Hash::ALL.into_iter().find(fits).unwrap_or(Hash::Sha256);
+            Params::Pss { hash, mgf: Hash::Sha1, salt_length: 11 }
+        }
+        Shape::Oaep => Params::Oaep { hash: Hash::Sha256, mgf: Hash::Sha1, label: b"label".to_vec() },
+        Shape::RsaAes => {
+            let label = b"label".to_vec();
+            Params::RsaAes { key_bits: 192, hash: Hash::Sha256, mgf: Hash::Sha1, label }
+        }
+        Shape::Ctr => Params::Ctr { counter_bits: 32, block: [7; 16] },
+        Shape::Gcm => gcm(&[3; 12], b"seen", 120),
+        Shape::Ccm => {
+            let (nonce, aad) = (vec![3; 13], b"seen".to_vec());
+            Params::Ccm { data_length: length, nonce, aad, tag_length: 10 }
+        }
+        Shape::ChaCha20Poly1305 => Params::ChaCha20Poly1305 { nonce: [3; 12], aad: b"seen".to_vec() },
+        Shape::SignContext if row.name == "CKM_STRONGROOM_ML_DSA_MU" => {
+            Params::SignContext { deterministic: true, context: vec![], hash: None }
+        }
+        Shape::SignContext | Shape::HashSignContext => {
+            let hash = (row.params == Shape::HashSignContext).then_some(Hash::Sha256);
+            Params::SignContext { deterministic: true, context: b"context".to_vec(), hash }
+        }
+        Shape::Ecdh => Params::Ecdh { kdf: None, shared: vec![], public: vec![] },
+        Shape::EcdhAes => Params::EcdhAes {
+            key_bits: 256,
+            kdf: Some(Agreement::X963(Hash::Sha384)),
+            shared: b"info".to_vec(),
+        },
+        Shape::PublicValue => Params::Other(Input::Bytes(vec![])),
+        Shape::Hkdf => {
+            let (hash, info) = (Hash::Sha256, b"info".to_vec());
+            Params::Hkdf { extract: true, expand: true, hash, salt: None, info }
+        }
+        Shape::Kdf | Shape::FeedbackKdf | Shape::CloudHsmKdf => Params::Kdf(Kdf {
+            prf: Prf::Hmac(Hash::Sha256),
+            fields: vec![KdfField::Iteration(None)],
+            initial: vec![],
+            more: vec![],
+            lengths: vec![],
+        }),
+        Shape::Pbkdf2 => Params::Pbkdf2 {
+            hash: Hash::Sha256,
+            password: Secret::from(&b"password"[..]),
+            salt: b"salt".to_vec(),
+            iterations: 2,
+        },
+    }
+}
+
+pub fn gcm(iv: &[u8], aad: &[u8], tag_bits: usize) -> Params {
+    Params::Gcm { iv: iv.into(), aad: aad.to_vec(), tag_bits }
+}

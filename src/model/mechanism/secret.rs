@@ -1,0 +1,58 @@
+//! Secret keys without a cipher of their own: generic secrets (PKCS#11 3.2 §6.15) and HMAC keys
+//! bound to one hash. Random bytes, as many as CKA_VALUE_LEN asks for.
+
+use super::{Mechanism, Shape, row};
+use crate::object::Object;
+use cryptoki_sys::*;
+use strongroom_base::error::{Error, Result};
+use strongroom_crypto::Secret;
+
+/// The longest generic secret or HMAC key in bytes, made or imported.
+pub(super) const LONGEST: u64 = 1 << 20;
+
+/// A random key of the template's length; `TemplateIncomplete` without CKA_VALUE_LEN,
+/// `KeySizeRange` for one that is not `allowed`.
+pub(super) fn generate(template: &Object, allowed: fn(u64) -> bool) -> Result<Secret> {
+    Secret::random(length(template, allowed)?)
+}
+
+/// The length that a template asks for; errors as for [`generate`].
+pub(super) fn length(template: &Object, allowed: fn(u64) -> bool) -> Result<usize> {
+    let length = template.number(CKA_VALUE_LEN).ok_or(Error::TemplateIncomplete)?;
+    if allowed(length) { Ok(length as usize) } else { Err(Error::KeySizeRange) }
+}
+
+fn any_length(length: u64) -> bool {
+    (1..=LONGEST).contains(&length)
+}
+
+/// Sizes are in the standard's units: bits for generic secrets, bytes for keys of one hash.
+macro_rules! secret {
+    ($id:ident, $key_type:ident, $unit:expr) => {
+        secret!($id, $key_type, $unit, true)
+    };
+    ($id:ident, $key_type:ident, $unit:expr, $approved:expr) => {
+        row!($id, Shape::None, &[$key_type], ($unit, LONGEST * $unit), $approved,
+            generate: |_, template| generate(template, any_length))
+    };
+}
+
+pub const ROWS: &[Mechanism] = &[
+    secret!(CKM_GENERIC_SECRET_KEY_GEN, CKK_GENERIC_SECRET, 8),
+    secret!(CKM_SHA_1_KEY_GEN, CKK_SHA_1_HMAC, 1),
+    secret!(CKM_SHA224_KEY_GEN, CKK_SHA224_HMAC, 1),
+    secret!(CKM_SHA256_KEY_GEN, CKK_SHA256_HMAC, 1),
+    secret!(CKM_SHA384_KEY_GEN, CKK_SHA384_HMAC, 1),
+    secret!(CKM_SHA512_KEY_GEN, CKK_SHA512_HMAC, 1),
+    secret!(CKM_SHA512_224_KEY_GEN, CKK_SHA512_224_HMAC, 1),
+    secret!(CKM_SHA512_256_KEY_GEN, CKK_SHA512_256_HMAC, 1),
+    secret!(CKM_SHA3_224_KEY_GEN, CKK_SHA3_224_HMAC, 1),
+    secret!(CKM_SHA3_256_KEY_GEN, CKK_SHA3_256_HMAC, 1),
+    secret!(CKM_SHA3_384_KEY_GEN, CKK_SHA3_384_HMAC, 1),
+    secret!(CKM_SHA3_512_KEY_GEN, CKK_SHA3_512_HMAC, 1),
+    secret!(CKM_SHA512_T_KEY_GEN, CKK_SHA512_T_HMAC, 1, false),
+    secret!(CKM_BLAKE2B_160_KEY_GEN, CKK_BLAKE2B_160_HMAC, 1, false),
+    secret!(CKM_BLAKE2B_256_KEY_GEN, CKK_BLAKE2B_256_HMAC, 1, false),
+    secret!(CKM_BLAKE2B_384_KEY_GEN, CKK_BLAKE2B_384_HMAC, 1, false),
+    secret!(CKM_BLAKE2B_512_KEY_GEN, CKK_BLAKE2B_512_HMAC, 1, false),
+];

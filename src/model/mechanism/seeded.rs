@@ -1,0 +1,124 @@
+//! Keys that a seed makes for a parameter set (ML-DSA, ML-KEM): the attributes of their objects, and the check of an
+//! imported one. Its seed, expanded key and public key must be of one key, as far as they are given.
+
+use super::Material;
+use crate::object::{Object, Value};
+use cryptoki_sys::*;
+use strongroom_base::error::{Error, Result};
+use strongroom_crypto::Secret;
+use strongroom_crypto::pkcs8::{self, SeedAndValue};
+
+/// A private key that a seed makes.
+pub(super) trait Seeded: Sized {
+    type Set: Copy;
+    fn from_seed(set: Self::Set, seed: &[u8]) -> Result<Self>;
+    fn from_expanded(set: Self::Set, expanded: &[u8]) -> Result<Self>;
+    fn expanded(&self) -> Result<Secret>;
+    fn public(&self) -> Result<Vec<u8>>;
+    /// CKA_PARAMETER_SET and OID of its set.
+    fn set(&self) -> (u64, &'static [u8]);
+}
+
+/// What ML-DSA and ML-KEM have alike: their parameter sets by number, and the check of an imported key. The module has
+/// `Set`, `PublicKey` and `PrivateKey` of its own.
+macro_rules! parameter_sets {
+    ($($number:ident: $set:ident),+) => {
+        /// `TemplateIncomplete` if the object names no parameter set, `ParameterSetNotSupported` if it names an unknown
+        /// one.
+        pub(super) fn parameter_set(object: &Object) -> Result<Set> {
+            match object.number(CKA_PARAMETER_SET).ok_or(Error::TemplateIncomplete)? {
+                $($number => Ok(Set::$set),)+
+                _ => Err(Error::ParameterSetNotSupported),
+            }
+        }
+
+        /// CKA_PARAMETER_SET.
+        pub fn number(set: Set) -> u64 {
+            match set {
+                $(Set::$set => $number,)+
+            }
+        }
+
+        impl $crate::mechanism::seeded::Seeded for PrivateKey {
+            type Set = Set;
+            fn from_seed(set: Set, seed: &[u8]) -> Result<Self> {
+                PrivateKey::from_seed(set, seed)
+            }
+            fn from_expanded(set: Set, expanded: &[u8]) -> Result<Self> {
+                PrivateKey::from_expanded(set, expanded)
+            }
+            fn expanded(&self) -> Result<strongroom_crypto::Secret> {
+                self.expanded()
+            }
+            fn public(&self) -> Result<Vec<u8>> {
+                self.public()
+            }
+            fn set(&self) -> (u64, &'static [u8]) {
+                (number(self.set()), self.set().oid_der())
+            }
+        }
+
+        /// Checks an imported key, and returns the attributes that follow from it.
+        pub(super) fn examine(object: &Object) -> Result<Material> {
+            let set = parameter_set(object)?;
+            if object.class() == CKO_PUBLIC_KEY {
+                let public = object.bytes(CKA_VALUE);
+                PublicKey::new(set, public)?;
+                return Ok(seeded::public_material(set.oid_der(), public.to_vec()));
+            }
+            seeded::private_key::<PrivateKey>(set, seeded::parts(object))
+        }
+    };
+}
+pub(super) use parameter_sets;
+
+pub(super) fn public_material(oid: &[u8], public: Vec<u8>) -> Material {
+    let info = pkcs8::public_info(&[oid], &public);
+    vec![(CKA_PUBLIC_KEY_INFO, Value::Bytes(info)), (CKA_VALUE, Value::Bytes(public))]
+}
+
+pub(super) fn private_material(
+    (number, oid): (u64, &[u8]),
+    value: Secret,
+    public: &[u8],
+    seed: Option<Secret>,
+) -> Material {
+    let mut material = vec![
+        (CKA_PARAMETER_SET, Value::Ulong(number)),
+        (CKA_VALUE, Value::Secret(value)),
+        (CKA_PUBLIC_KEY_INFO, Value::Bytes(pkcs8::public_info(&[oid], public))),
+    ];
+    material.extend(seed.map(|seed| (CKA_SEED, Value::Secret(seed))));
+    material
+}
+
+/// The seed and the expanded key in an object.
+pub(super) fn parts(object: &Object) -> SeedAndValue {
+    SeedAndValue::of(object.bytes(CKA_SEED), object.bytes(CKA_VALUE))
+}
+
+/// The material of a private key from its parts. `TemplateIncomplete` without seed and value, `AttributeValueInvalid`
+/// for parts that do not belong together.
+pub(super) fn private_key<K: Seeded>(set: K::Set, parts: SeedAndValue) -> Result<Material> {
+    let key = match (&parts.seed, &parts.value) {
+        (Some(seed), _) => K::from_seed(set, seed)?,
+        (None, Some(value)) => K::from_expanded(set, value)?,
+        (None, None) => return Err(Error::TemplateIncomplete),
+    };
+    let (value, public) = (key.expanded()?, key.public()?);
+    if parts.value.is_some_and(|given| given != value)
+        || parts.public.as_ref().is_some_and(|given| *given != public)
+    {
+        return Err(Error::AttributeValueInvalid);
+    }
+    Ok(private_material(key.set(), value, &public, parts.seed))
+}
+
+/// A new pair from a random seed of `length` bytes: (public, private).
+pub(super) fn generate_pair<K: Seeded>(set: K::Set, length: usize) -> Result<(Material, Material)> {
+    let seed = Secret::random(length)?;
+    let key = K::from_seed(set, &seed)?;
+    let public = key.public()?;
+    let private = private_material(key.set(), key.expanded()?, &public, Some(seed));
+    Ok((public_material(key.set().1, public), private))
+}

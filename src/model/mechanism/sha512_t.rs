@@ -1,0 +1,75 @@
+//! SHA-512/t (PKCS#11 3.2 §6.26): the parameter is t, in bits. Its HMAC with a chosen length is not here: the
+//! standard's parameter for it is one number, and it would need two, t and the length.
+
+use super::joined::cut;
+use super::kdf::BASES;
+use super::operation::MacVerify;
+use super::secret::LONGEST;
+use super::{Key, Mechanism, Params, Shape, Transform, row};
+use cryptoki_sys::*;
+use strongroom_base::error::{Error, Result};
+use strongroom_crypto::Secret;
+use strongroom_crypto::sha512_t::{Context, Hmac, Running};
+
+fn bits(params: &Params) -> Result<usize> {
+    let Params::MacLength(bits) = params else { return Err(Error::MechanismParamInvalid) };
+    Ok(*bits)
+}
+
+/// A digest or a MAC that runs once.
+struct Once<S> {
+    /// `None` after the end.
+    state: Option<S>,
+    length: usize,
+    update: fn(&mut S, &[u8]),
+    finish: fn(S, &mut [u8]),
+}
+
+impl<S: Send> Transform for Once<S> {
+    fn update(&mut self, input: &[u8], _: &mut [u8]) -> Result<usize> {
+        (self.update)(self.state.as_mut().ok_or(Error::GeneralError)?, input);
+        Ok(0)
+    }
+    fn finish_length(&self) -> usize {
+        self.length
+    }
+    fn finish(&mut self, out: &mut [u8]) -> Result<usize> {
+        let state = self.state.take().ok_or(Error::GeneralError)?;
+        (self.finish)(state, &mut out[..self.length]);
+        Ok(self.length)
+    }
+}
+
+fn digest(params: &Params) -> Result<Box<dyn Transform>> {
+    let state = Context::new(bits(params)?)?;
+    let length = state.length();
+    let finish = |mut state: Context, out: &mut [u8]| state.finish(out);
+    Ok(Box::new(Once { state: Some(state), length, update: Context::update, finish }))
+}
+
+fn hmac(key: &Key, params: &Params) -> Result<Box<dyn Transform>> {
+    let state = key.sha512_t_hmac(bits(params)?)?;
+    let length = state.length();
+    Ok(Box::new(Once { state: Some(state), length, update: Hmac::update, finish: Hmac::finish }))
+}
+
+/// The digest of the base key's value.
+fn derive(key: &Key, params: &Params, length: Option<usize>) -> Result<Secret> {
+    let mut state = Context::new(bits(params)?)?;
+    let mut whole = Secret::zeroed(state.length());
+    state.update(key.value());
+    state.finish(&mut whole);
+    cut(whole, length)
+}
+
+const KEYS: &[u64] = &[CKK_GENERIC_SECRET, CKK_SHA512_T_HMAC];
+const SIZES: (u64, u64) = (1, LONGEST);
+
+pub const ROWS: &[Mechanism] = &[
+    row!(CKM_SHA512_T, Shape::MacLength, &[], (0, 0), false, digest: |params| digest(&params)),
+    row!(CKM_SHA512_T_HMAC, Shape::MacLength, KEYS, SIZES, false,
+        sign: |key, params| hmac(&key, &params),
+        verify: |key, params| Ok(Box::new(MacVerify(hmac(&key, &params)?)))),
+    row!(CKM_SHA512_T_KEY_DERIVATION, Shape::MacLength, BASES, SIZES, false,
+        derive: |key, params, length| derive(key, &params, length)),
+];

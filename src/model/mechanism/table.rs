@@ -1,0 +1,146 @@
+//! The table of mechanisms for docs/reference/mechanisms.md and `strongroom mechanism list`.
+
+use super::{FAMILIES, Mechanism, all};
+use cryptoki_sys::*;
+use std::collections::BTreeMap;
+use std::fmt::Write;
+
+/// The mechanisms of other products, to compare with: `ci/mechanisms` writes these files. A line is `CKM_NAME: what it
+/// can do`, or `CKM_THEIRS = CKM_OURS: …` where the product has a number of its own.
+const PEERS: [(&str, &str); 3] = [
+    ("SoftHSM2", include_str!("../../../pkcs11-tests/peers/softhsm2.txt")),
+    ("Kryoptic", include_str!("../../../pkcs11-tests/peers/kryoptic.txt")),
+    ("CloudHSM", include_str!("../../../pkcs11-tests/peers/cloudhsm.txt")),
+];
+
+/// Why Strongroom lacks a mechanism that another product has, by the beginning of the mechanism's name.
+const LACKING: [(&str, &str); 9] = [
+    ("CKM_AES_MAC", "forged with ease where messages differ in length: CKM_AES_CMAC is what it should be"),
+    ("CKM_DES2_", "two keys of DES are disallowed since 2015 (SP 800-131A)"),
+    ("CKM_DES3_", "triple DES is there for old data, not to derive keys with"),
+    ("CKM_DES_", "a key is found in a day"),
+    ("CKM_DH_PKCS_PARAMETER_GEN", "groups are those of RFC 7919 and 3526, whose primes are known to be safe"),
+    ("CKM_DSA", "withdrawn by FIPS 186-5, and no client asks for it: ECDSA, EdDSA and ML-DSA took its place"),
+    (
+        "CKM_HOTP",
+        "its counter may not repeat, which the hosts of a cluster cannot promise without asking each other",
+    ),
+    ("CKM_MD5", "broken since 2004"),
+    ("KRM_SSHKDF_DERIVE", "Kryoptic's own, for SSH's keys"),
+];
+
+/// The products that have a mechanism, by Strongroom's name for it.
+fn peers() -> BTreeMap<&'static str, Vec<&'static str>> {
+    let mut found: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for (product, lines) in PEERS {
+        let names =
+            lines.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.split_once(": "));
+        for (name, _) in names {
+            found.entry(name.split_once(" = ").map_or(name, |(_, ours)| ours)).or_default().push(product);
+        }
+    }
+    found
+}
+
+/// What a row can do, in words.
+pub fn abilities(row: &Mechanism) -> String {
+    let words = [
+        (CKF_GENERATE, "generate"),
+        (CKF_GENERATE_KEY_PAIR, "generate pair"),
+        (CKF_SIGN, "sign"),
+        (CKF_VERIFY, "verify"),
+        (CKF_SIGN_RECOVER, "sign recover"),
+        (CKF_VERIFY_RECOVER, "verify recover"),
+        (CKF_ENCRYPT, "encrypt"),
+        (CKF_DECRYPT, "decrypt"),
+        (CKF_MESSAGE_ENCRYPT, "messages"),
+        (CKF_WRAP, "wrap"),
+        (CKF_UNWRAP, "unwrap"),
+        (CKF_DERIVE, "derive"),
+        (CKF_ENCAPSULATE, "encapsulate"),
+        (CKF_DECAPSULATE, "decapsulate"),
+        (CKF_DIGEST, "digest"),
+    ];
+    let flags = row.flags();
+    words.iter().filter(|(flag, _)| flags & flag != 0).map(|(_, word)| *word).collect::<Vec<_>>().join(", ")
+}
+
+/// The key sizes, in the standard's unit for the mechanism.
+pub fn sizes(row: &Mechanism) -> String {
+    let steps = match row.id {
+        CKM_RSA_PKCS_KEY_PAIR_GEN => " in steps of 128",
+        CKM_RSA_X9_31_KEY_PAIR_GEN => " in steps of 256",
+        _ => "",
+    };
+    match row.reported_key_sizes() {
+        (0, 0) => String::new(),
+        (least, most) if least == most => format!("{least}"),
+        (least, most) => format!("{least}–{most}{steps}"),
+    }
+}
+
+/// The switch of `[slot.allow]` that the mechanism needs, and for which use if not for all.
+pub fn needs(row: &Mechanism) -> String {
+    let of_wrap = match (row.wrap_needs, row.unwrap_needs) {
+        (Some(switch), Some(_)) => Some((switch, " to wrap and unwrap")),
+        (Some(switch), None) => Some((switch, " to wrap")),
+        (None, other) => other.map(|switch| (switch, " to unwrap")),
+    };
+    let needed = row.needs.map(|switch| (switch, "")).or(of_wrap);
+    needed.map_or_else(String::new, |(switch, what)| format!("{}{what}", switch.name()))
+}
+
+/// Adds `name` to the row with these cells, or a new row.
+fn group<'a, Cells: PartialEq>(rows: &mut Vec<(Vec<&'a str>, Cells)>, name: &'a str, cells: Cells) {
+    match rows.iter_mut().find(|(_, there)| *there == cells) {
+        Some((names, _)) => names.push(name),
+        None => rows.push((vec![name], cells)),
+    }
+}
+
+/// Both tables in Markdown: Strongroom's mechanisms, and the ones that only others have. Mechanisms of a family with the same
+/// cells share a row.
+pub fn markdown() -> String {
+    let mut text =
+        String::from("| mechanism | can | key sizes | FIPS-approved | needs |\n|---|---|---|---|---|\n");
+    for (_, family) in FAMILIES {
+        let mut rows = Vec::new();
+        for row in *family {
+            let approved = if row.approved { "yes" } else { "" };
+            group(&mut rows, row.name, [abilities(row), sizes(row), approved.to_owned(), needs(row)]);
+        }
+        for (names, cells) in rows {
+            let _ = writeln!(text, "| {} | {} |", names.join(", "), cells.join(" | "));
+        }
+    }
+    text += "\nWhat others have and Strongroom has not:\n\n| mechanism | in | why not |\n|---|---|---|\n";
+    let (mut rows, peers) = (Vec::new(), peers());
+    for (name, products) in peers.iter().filter(|(name, _)| all().all(|row| row.name != **name)) {
+        let why = LACKING.iter().find(|(start, _)| name.starts_with(start)).map_or("", |(_, why)| why);
+        group(&mut rows, name, (products, why));
+    }
+    for (names, (products, why)) in rows {
+        let _ = writeln!(text, "| {} | {} | {why} |", names.join(", "), products.join(", "));
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_page_holds_the_table() {
+        let page = include_str!("../../../docs/reference/mechanisms.md");
+        let inner = page
+            .split("<!-- mechanisms -->\n")
+            .nth(1)
+            .and_then(|rest| rest.split("<!-- /mechanisms -->").next());
+        assert_eq!(inner, Some(&*super::markdown()), "run: ci/mechanisms --table");
+    }
+
+    #[test]
+    fn what_is_lacking_has_a_reason() {
+        let table = super::markdown();
+        let (_, rows) = table.split_once("| why not |\n").expect("what others have");
+        assert!(!rows.contains("|  |\n"), "say why in LACKING: {rows}");
+    }
+}

@@ -1,0 +1,107 @@
+//! Diffie-Hellman: agreement in each group, published values, what must be refused.
+
+use super::params::Input;
+use super::*;
+use strongroom_crypto::dh::{Group, groups};
+use strongroom_crypto::pkcs8::{self, PublicKey};
+
+fn template(prime: &[u8], base: &[u8]) -> Object {
+    object(CKO_PUBLIC_KEY, CKK_DH, &[(CKA_PRIME, prime), (CKA_BASE, base)])
+}
+
+/// A pair in RFC 7919's group of 2048 bits.
+pub fn pair() -> (Arc<Key>, Arc<Key>) {
+    generate_pair(CKM_DH_PKCS_KEY_PAIR_GEN, template(&groups::all()[0], &[2])).unwrap()
+}
+
+fn agree(key: &Arc<Key>, peer: &[u8], length: Option<usize>) -> Result<Secret> {
+    find(CKM_DH_PKCS_DERIVE)?.derive.unwrap()(key, Params::Other(Input::Bytes(peer.to_vec())), length)
+}
+
+#[test]
+fn both_sides_agree() {
+    // The larger groups are slow without optimisation; `crypto/dh/tests.rs` has them all.
+    for prime in &groups::all()[..3] {
+        let make = || generate_pair(CKM_DH_PKCS_KEY_PAIR_GEN, template(prime, &[0, 2])).unwrap();
+        let ((our_public, ours), (their_public, theirs)) = (make(), make());
+        assert_eq!((ours.size(), ours.object().bytes(CKA_PRIME)), (8 * prime.len() as u64, &prime[..]));
+        assert_eq!(ours.object().number(CKA_VALUE_BITS), Some(512));
+        let secret = agree(&ours, their_public.value(), None).unwrap();
+        assert_eq!(secret.len(), prime.len());
+        assert_eq!(agree(&theirs, our_public.value(), None), Ok(secret.clone()));
+        // A shorter key loses its leading bytes.
+        assert_eq!(agree(&theirs, our_public.value(), Some(32)).unwrap()[..], secret[secret.len() - 32..]);
+        let long = agree(&theirs, our_public.value(), Some(prime.len() + 1));
+        assert_eq!(long.err(), Some(Error::KeySizeRange));
+        let info = our_public.object().bytes(CKA_PUBLIC_KEY_INFO);
+        assert_eq!(info, ours.object().bytes(CKA_PUBLIC_KEY_INFO));
+        let group = Group::new(prime, &[2]).unwrap();
+        assert_eq!(pkcs8::decode_public(info), Some(PublicKey::Dh(group, our_public.value().to_vec())));
+    }
+}
+
+#[test]
+fn published_agreements() {
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../pkcs11-tests/vectors/dh.json");
+    let file: serde_json::Value = serde_json::from_str(&std::fs::read_to_string(path).unwrap()).unwrap();
+    let tests = file["tests"].as_array().unwrap();
+    for test in tests {
+        let bytes = |name: &str| hex(test[name].as_str().unwrap());
+        let parts = [(CKA_PRIME, &groups::all()[0][..]), (CKA_BASE, &[2]), (CKA_VALUE, &bytes("private"))];
+        let key = import_key(CKO_PRIVATE_KEY, CKK_DH, &parts).unwrap();
+        let info = pkcs8::decode_public(key.object().bytes(CKA_PUBLIC_KEY_INFO)).unwrap();
+        assert!(matches!(info, PublicKey::Dh(_, own) if own == super::super::key::digits(&bytes("public"))));
+        assert_eq!(agree(&key, &bytes("peer"), None).unwrap()[..], bytes("secret"));
+    }
+    assert!(!tests.is_empty());
+}
+
+#[test]
+fn strange_groups_and_values_are_refused() {
+    let prime = &groups::all()[0];
+    let generate =
+        |prime: &[u8], base: &[u8]| generate_pair(CKM_DH_PKCS_KEY_PAIR_GEN, template(prime, base)).map(drop);
+    let mut other = prime.clone();
+    other[100] ^= 1;
+    for (prime, base) in
+        [(&other[..], &[2][..]), (prime, &[5]), (prime, &[]), (&prime[1..], &[2]), (&[], &[2])]
+    {
+        assert_eq!(generate(prime, base), Err(Error::DomainParamsInvalid));
+    }
+    let (_, private) = pair();
+    let less = |by: u8| {
+        let mut number = prime.clone();
+        number[255] -= by;
+        number
+    };
+    // -2 is no square, so it is outside the subgroup that 2 generates.
+    for bad in [vec![], vec![0], vec![0, 1], less(0), less(1), less(2), [&[1], &less(9)[..]].concat()] {
+        assert_eq!(agree(&private, &bad, None).err(), Some(Error::MechanismParamInvalid), "{bad:x?}");
+        let parts = [(CKA_PRIME, &prime[..]), (CKA_BASE, &[2]), (CKA_VALUE, &bad)];
+        let refused = import_key(CKO_PUBLIC_KEY, CKK_DH, &parts);
+        assert_eq!(refused.err(), Some(Error::AttributeValueInvalid), "{bad:x?}");
+    }
+    for bad in [&[][..], &[0], prime, &less(1)] {
+        let parts = [(CKA_PRIME, &prime[..]), (CKA_BASE, &[2]), (CKA_VALUE, bad)];
+        let refused = import_key(CKO_PRIVATE_KEY, CKK_DH, &parts);
+        assert_eq!(refused.err(), Some(Error::AttributeValueInvalid));
+    }
+}
+
+#[test]
+fn private_values_are_as_long_as_asked() {
+    let (row, public) = (find(CKM_DH_PKCS_KEY_PAIR_GEN).unwrap(), template(&groups::all()[0], &[2]));
+    let generate = |bits| {
+        let mut private = object(CKO_PRIVATE_KEY, CKK_DH, &[]);
+        private.set(CKA_VALUE_BITS, Value::Ulong(bits));
+        let (_, material) = row.generate_pair.unwrap()(Params::None, &public, &private)?;
+        Ok(with(private, material))
+    };
+    for bits in [224, 225, 256, 2046] {
+        let key = generate(bits).unwrap();
+        assert_eq!(super::super::key::bits(key.value()), bits);
+    }
+    for bits in [0, 1, 223, 2047, u64::MAX] {
+        assert_eq!(generate(bits).err(), Some(Error::KeySizeRange), "{bits}");
+    }
+}

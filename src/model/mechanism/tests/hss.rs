@@ -1,0 +1,71 @@
+//! HSS: the published signatures, and what must be refused.
+
+use super::*;
+
+/// RFC 8554, appendix F: public key, message, signature.
+fn published() -> Vec<[Vec<u8>; 3]> {
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../pkcs11-tests/vectors/hss.json");
+    let file: serde_json::Value = serde_json::from_str(&std::fs::read_to_string(path).unwrap()).unwrap();
+    let of = |test: &serde_json::Value| {
+        ["public_key", "message", "signature"].map(|name| hex(test[name].as_str().unwrap()))
+    };
+    file["tests"].as_array().unwrap().iter().map(of).collect()
+}
+
+fn import(public: &[u8]) -> Result<Arc<Key>> {
+    import_key(CKO_PUBLIC_KEY, CKK_HSS, &[(CKA_VALUE, public)])
+}
+
+#[test]
+fn rfc_8554() {
+    let tests = published();
+    assert_eq!(tests.len(), 2);
+    for [public, message, signature] in &tests {
+        let key = import(public).unwrap();
+        let check =
+            |message: &[u8], signature: &[u8]| verify(CKM_HSS, &key, Params::None, message, signature);
+        assert_eq!(check(message, signature), Ok(()));
+        assert_eq!(check(&message[1..], signature), Err(Error::SignatureInvalid));
+        // Levels, leaf, type, randomness, chains, path of the upper tree; the lower tree's key; its signature.
+        for place in [3, 7, 11, 12, 500, 1300, 1400, 1500, signature.len() - 1] {
+            let mut changed = signature.clone();
+            changed[place] ^= 1;
+            assert!(check(message, &changed).is_err(), "{place}");
+        }
+        for end in [0, 3, 4, 100, 1400, signature.len() - 1] {
+            assert_eq!(check(message, &signature[..end]), Err(Error::SignatureLenRange), "{end}");
+        }
+        assert_eq!(check(message, &[&signature[..], &[0]].concat()), Err(Error::SignatureLenRange));
+    }
+    let key = import(&tests[0][0]).unwrap();
+    let number = |kind| key.object().number(kind);
+    let says = [CKA_HSS_LEVELS, CKA_HSS_LMS_TYPE, CKA_HSS_LMOTS_TYPE].map(number);
+    assert_eq!(says, [Some(2), Some(5), Some(4)]);
+}
+
+/// A single tree is an HSS key of one level (§6).
+#[test]
+fn one_level() {
+    let [[public, _, signature], _] = &published()[..] else { panic!() };
+    // The upper tree signed the lower one's public key.
+    let (upper, lower) = (12 + 32 * (1 + 34 + 5), 56);
+    let public = [&[0, 0, 0, 1], &public[4..]].concat();
+    let signed = [&[0; 4], &signature[4..4 + upper]].concat();
+    let message = &signature[4 + upper..4 + upper + lower];
+    assert_eq!(verify(CKM_HSS, &import(&public).unwrap(), Params::None, message, &signed), Ok(()));
+}
+
+#[test]
+fn strange_keys_are_refused() {
+    let [public, ..] = &published()[0];
+    for (place, value) in [(3, 0), (3, 9), (0, 1), (7, 4), (7, 10), (11, 0), (11, 5)] {
+        let mut changed = public.clone();
+        changed[place] = value;
+        assert_eq!(import(&changed).err(), Some(Error::AttributeValueInvalid), "{place} {value}");
+    }
+    for bad in [&public[..59], &[&public[..], &[0]].concat(), &[]] {
+        assert_eq!(import(bad).err(), Some(Error::AttributeValueInvalid));
+    }
+    let private = import_key(CKO_PRIVATE_KEY, CKK_HSS, &[(CKA_VALUE, public)]);
+    assert_eq!(private.err(), Some(Error::AttributeValueInvalid));
+}

@@ -1,0 +1,285 @@
+//! What must hold for every row: one call and several parts give the same, one direction accepts what the other makes,
+//! changed signatures fail, a wrong parameter is refused.
+
+use super::sample_params::params_for;
+use super::*;
+use strongroom_crypto::{Curve, Edwards, Montgomery};
+
+/// A parameter of the row's shape.
+fn params(row: &Mechanism) -> Params {
+    params_for(row, 0)
+}
+
+/// Keys for both directions: (encrypt or verify, decrypt or sign).
+fn keys(row: &Mechanism) -> Vec<(Arc<Key>, Arc<Key>)> {
+    match row.keys[0] {
+        CKK_RSA => vec![RSA.clone()],
+        CKK_EC => Curve::ALL.into_iter().map(ec_pair).collect(),
+        CKK_EC_EDWARDS => Edwards::ALL.map(edwards_pair).into(),
+        CKK_EC_MONTGOMERY => Montgomery::ALL.map(montgomery_pair).into(),
+        CKK_DH => vec![super::dh::pair()],
+        CKK_ML_DSA => [CKP_ML_DSA_44, CKP_ML_DSA_65, CKP_ML_DSA_87].map(super::ml_dsa::pair).into(),
+        // One set is enough for the matrix; `slh_dsa.rs` in pkcs11-tests has all of them.
+        CKK_SLH_DSA => vec![super::slh_dsa::pair(CKP_SLH_DSA_SHA2_128F)],
+        CKK_AES => [16, 24, 32].map(|length| aes_key(&noise(length, 5))).map(|k| (k.clone(), k)).into(),
+        _ => {
+            let length = |kind| match kind {
+                CKK_AES | CKK_CHACHA20 => 32,
+                CKK_DES3 => 24,
+                CKK_AES_XTS => 64,
+                _ => 40,
+            };
+            let both = |kind: &u64| secret_key(*kind, &noise(length(*kind), *kind));
+            row.keys.iter().map(both).map(|key| (key.clone(), key)).collect()
+        }
+    }
+}
+
+/// Lengths of input that the row can take.
+fn lengths(row: &Mechanism) -> &'static [usize] {
+    match row.id {
+        CKM_AES_ECB | CKM_AES_CBC | CKM_DES3_ECB | CKM_DES3_CBC => &[0, 16, 32, 208],
+        CKM_AES_CTS | CKM_AES_XTS => &[16, 17, 31, 32, 300],
+        CKM_AES_KEY_WRAP => &[16, 24, 64],
+        CKM_AES_KEY_WRAP_PKCS7 => &[8, 15, 16, 20, 64],
+        _ if row.name.ends_with("AES_KEY_WRAP_PKCS5_PAD") => &[8, 15, 16, 20, 64],
+        _ if row.name.ends_with("AES_KEY_WRAP_NO_PAD") => &[16, 24, 64],
+        _ if row.name.ends_with("AES_KEY_WRAP_ZERO_PAD") => &[1, 8, 20, 64],
+        CKM_AES_KEY_WRAP_KWP | CKM_AES_KEY_WRAP_PAD => &[1, 8, 20, 64],
+        CKM_RSA_PKCS_PSS | CKM_HASH_ML_DSA | CKM_HASH_SLH_DSA => &[32],
+        _ if row.name == "CKM_STRONGROOM_ML_DSA_MU" => &[64],
+        // Slow without optimisation.
+        _ if row.keys == [CKK_SLH_DSA] => &[300],
+        CKM_RSA_AES_KEY_WRAP
+        | CKM_ECDH_AES_KEY_WRAP
+        | CKM_ECDH_COF_AES_KEY_WRAP
+        | CKM_ECDH_X_AES_KEY_WRAP => &[1, 32, 1217],
+        CKM_RSA_PKCS | CKM_RSA_PKCS_OAEP => &[0, 1, 100],
+        CKM_RSA_X_509 => &[1, 200, 255],
+        // There are many curves.
+        _ if row.keys == [CKK_EC] => &[0, 17, 300],
+        _ => &[0, 1, 15, 16, 17, 64, 300],
+    }
+}
+
+/// Whether the same input gives the same output.
+fn repeats(row: &Mechanism, direction: Direction) -> bool {
+    let random_cipher = matches!(row.id, CKM_RSA_PKCS | CKM_RSA_PKCS_OAEP) && row.cipher.is_some();
+    let random_signature = row.keys == [CKK_EC] || row.params == Shape::Pss;
+    // The token makes the IV.
+    let random_cipher = random_cipher || row.name == "CKM_CLOUDHSM_AES_GCM";
+    !(random_signature || random_cipher && direction == Direction::Encrypt)
+}
+
+#[test]
+fn ciphers_come_back_whole_and_in_parts() {
+    for row in all() {
+        let Some(cipher) = row.cipher else { continue };
+        for (public, private) in keys(row) {
+            for (seed, length) in (1..).zip(lengths(row)) {
+                let with = || params_for(row, *length);
+                let encryption = || cipher(Arc::clone(&public), with(), Direction::Encrypt);
+                let decryption = || cipher(Arc::clone(&private), with(), Direction::Decrypt);
+                let data = noise(*length, seed);
+                let sealed = at_once(encryption(), &data).unwrap();
+                let parts = in_parts(encryption(), &data, seed).unwrap();
+                if repeats(row, Direction::Encrypt) {
+                    assert_eq!(sealed, parts, "{} of {length} bytes", row.name);
+                }
+                for sealed in [sealed, parts] {
+                    let opened = at_once(decryption(), &sealed).unwrap();
+                    assert_eq!(opened, in_parts(decryption(), &sealed, seed).unwrap(), "{}", row.name);
+                    // A raw RSA block comes back with its leading zeros.
+                    let zeros = if row.id == CKM_RSA_X_509 { opened.len() - length } else { 0 };
+                    assert_eq!(opened[zeros..], data, "{} of {length} bytes", row.name);
+                    assert!(opened[..zeros].iter().all(|byte| *byte == 0));
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn wrapping_comes_back() {
+    for row in all() {
+        let Some(wrap) = row.wrap else { continue };
+        let unwrap = |key: &Arc<Key>, params, wrapped: &[u8]| match row.unwrap_silently {
+            Some(unwrap) => unwrap(key, wrapped, &[]),
+            None => row.unwrap.expect("what wraps unwraps")(key, params, wrapped),
+        };
+        for (public, private) in keys(row) {
+            for length in lengths(row) {
+                let plain = noise(*length, 3);
+                let wrapped = wrap(&public, params(row), &plain).unwrap();
+                assert_eq!(unwrap(&private, params(row), &wrapped).unwrap()[..], plain, "{}", row.name);
+            }
+        }
+    }
+}
+
+#[test]
+fn signatures_verify_whole_and_in_parts() {
+    for row in all() {
+        let (Some(sign), Some(verify)) = (row.sign, row.verify) else { continue };
+        for (public, private) in keys(row) {
+            for (seed, length) in (1..).zip(lengths(row)) {
+                let data = noise(*length, seed);
+                let signature = at_once(sign(Arc::clone(&private), params(row)), &data).unwrap();
+                let parts = in_parts(sign(Arc::clone(&private), params(row)), &data, seed).unwrap();
+                if repeats(row, Direction::Decrypt) {
+                    assert_eq!(signature, parts, "{} of {length} bytes", row.name);
+                }
+                for signature in [signature, parts] {
+                    check_verification(row, verify, &public, &data, &signature, seed);
+                }
+            }
+        }
+    }
+}
+
+/// A good signature is accepted, in one call and in parts; a changed or shortened one, or other data, is not.
+fn check_verification(
+    row: &Mechanism,
+    verify: StartVerify,
+    key: &Arc<Key>,
+    data: &[u8],
+    signature: &[u8],
+    seed: u64,
+) {
+    let whole = |data: &[u8], signature: &[u8]| {
+        verify(Arc::clone(key), params(row)).and_then(|mut verifier| verifier.one_shot(data, signature))
+    };
+    let context = format!("{} of {} bytes", row.name, data.len());
+    assert_eq!(whole(data, signature), Ok(()), "{context}");
+    let mut verifier = verify(Arc::clone(key), params(row)).unwrap();
+    for piece in pieces(data, seed) {
+        verifier.update(piece).unwrap();
+    }
+    assert_eq!(verifier.finish(signature), Ok(()), "{context}");
+    for at in [0, signature.len() / 2, signature.len() - 1] {
+        let mut changed = signature.to_vec();
+        changed[at] ^= 1;
+        assert_eq!(whole(data, &changed), Err(Error::SignatureInvalid), "{context}");
+    }
+    for wrong in [&signature[1..], &[signature, &[0]].concat(), &[]] {
+        assert_eq!(whole(data, wrong), Err(Error::SignatureLenRange), "{context}");
+    }
+    let mut other = data.to_vec();
+    if let Some(byte) = other.first_mut() {
+        *byte ^= 1;
+        assert_eq!(whole(&other, signature), Err(Error::SignatureInvalid), "{context}");
+    }
+}
+
+#[test]
+fn signatures_give_their_data_back() {
+    let mut walked = 0;
+    for row in all() {
+        let Some(recover) = row.recover else { continue };
+        let sign = row.sign.expect("what is recovered was signed");
+        for (public, private) in keys(row) {
+            let recovered = |signature: &[u8]| at_once(recover(Arc::clone(&public), params(row)), signature);
+            for (seed, length) in (1..).zip(lengths(row)) {
+                let data = noise(*length, seed);
+                let signature = at_once(sign(Arc::clone(&private), params(row)), &data).unwrap();
+                let opened = recovered(&signature).unwrap();
+                // A raw RSA block comes back with its leading zeros.
+                let zeros = if row.id == CKM_RSA_X_509 { opened.len() - length } else { 0 };
+                assert_eq!(opened[zeros..], data, "{} of {length} bytes", row.name);
+                assert!(opened[..zeros].iter().all(|byte| *byte == 0));
+                for wrong in [&signature[1..], &[&signature[..], &[0]].concat(), &[]] {
+                    assert_eq!(recovered(wrong).err(), Some(Error::SignatureLenRange), "{}", row.name);
+                }
+                assert_eq!(recovered(&[0xff; 256]).err(), Some(Error::SignatureInvalid), "{}", row.name);
+            }
+            let wrong = recover(Arc::clone(&private), params(row));
+            assert_eq!(wrong.err(), Some(Error::KeyTypeInconsistent), "{}", row.name);
+        }
+        walked += 1;
+    }
+    assert!(walked >= 2, "only {walked} mechanisms");
+}
+
+#[test]
+fn digests_are_the_same_whole_and_in_parts() {
+    for row in all() {
+        let Some(start) = row.digest else { continue };
+        for (seed, length) in (1..).zip(lengths(row)) {
+            let data = noise(*length, seed);
+            let whole = at_once(start(params(row)), &data).unwrap();
+            assert_eq!(whole, in_parts(start(params(row)), &data, seed).unwrap(), "{}", row.name);
+        }
+    }
+}
+
+#[test]
+fn a_missing_parameter_is_refused() {
+    for row in all() {
+        let optional =
+            matches!(row.params, Shape::None | Shape::OptionalIv(_) | Shape::Eddsa | Shape::SignContext);
+        if optional || row.digest.is_some() {
+            continue;
+        }
+        let refused = Some(Error::MechanismParamInvalid);
+        let (public, private) = keys(row).remove(0);
+        if let Some(cipher) = row.cipher {
+            assert_eq!(
+                cipher(Arc::clone(&public), Params::None, Direction::Encrypt).err(),
+                refused,
+                "{}",
+                row.name
+            );
+            assert_eq!(
+                cipher(Arc::clone(&private), Params::None, Direction::Decrypt).err(),
+                refused,
+                "{}",
+                row.name
+            );
+        }
+        if let (Some(sign), Some(verify)) = (row.sign, row.verify) {
+            assert_eq!(sign(Arc::clone(&private), Params::None).err(), refused, "{}", row.name);
+            assert_eq!(verify(Arc::clone(&public), Params::None).err(), refused, "{}", row.name);
+        }
+        if let Some(derive) = row.derive {
+            assert_eq!(derive(&private, Params::None, None).err(), refused, "{}", row.name);
+        }
+    }
+}
+
+#[test]
+fn a_key_of_the_wrong_half_is_refused() {
+    for row in all() {
+        let (Some(sign), Some(verify)) = (row.sign, row.verify) else { continue };
+        let (public, private) = keys(row).remove(0);
+        if !Arc::ptr_eq(&public, &private) {
+            let wrong = Some(Error::KeyTypeInconsistent);
+            assert_eq!(sign(Arc::clone(&public), params(row)).err(), wrong, "{}", row.name);
+            assert_eq!(verify(Arc::clone(&private), params(row)).err(), wrong, "{}", row.name);
+        }
+    }
+}
+
+#[test]
+fn every_generated_secret_is_new_and_as_long_as_asked() {
+    for row in all() {
+        let Some(generate) = row.generate else { continue };
+        // Its keys have one length, and the template gives none.
+        if row.id == CKM_DES3_KEY_GEN {
+            continue;
+        }
+        let mut template = object(CKO_SECRET_KEY, row.keys[0], &[]);
+        // The template may leave out ChaCha20's length.
+        let incomplete = (row.id != CKM_CHACHA20_KEY_GEN).then_some(Error::TemplateIncomplete);
+        assert_eq!(generate(params(row), &template).err(), incomplete, "{}", row.name);
+        for wrong in [0, u64::MAX, (1 << 20) + 1] {
+            template.set(CKA_VALUE_LEN, Value::Ulong(wrong));
+            assert_eq!(generate(params(row), &template).err(), Some(Error::KeySizeRange), "{}", row.name);
+        }
+        template.set(CKA_VALUE_LEN, Value::Ulong(32));
+        let value = || Value::Secret(generate(params(row), &template).unwrap());
+        let made = || with(template.clone(), vec![(CKA_VALUE, value())]);
+        assert_eq!((made().value().len(), made().size()), (32, 32), "{}", row.name);
+        // The same password gives the same key.
+        assert_eq!(made().value() == made().value(), row.id == CKM_PKCS5_PBKD2, "{}", row.name);
+    }
+}

@@ -1,0 +1,47 @@
+//! AES-XCBC-MAC (PKCS#11 3.2 §6.13.7; RFC 3566), whole and of 96 bits, under keys of 128 bits as the RFC has it. Plain
+//! CBC-MAC (CKM_AES_MAC) is not here: from the MACs of messages of two lengths, anybody can forge a third.
+
+use super::operation::MacVerify;
+use super::{Key, Mechanism, Params, Shape, Transform, row};
+use cryptoki_sys::*;
+use strongroom_base::error::{Error, Result};
+use strongroom_crypto::xcbc::{BLOCK, Xcbc};
+
+struct Mac {
+    state: Xcbc,
+    length: usize,
+}
+
+impl Mac {
+    fn new(key: &Key, params: &Params, length: usize) -> Result<Mac> {
+        if *params != Params::None {
+            return Err(Error::MechanismParamInvalid);
+        }
+        Ok(Mac { state: Xcbc::new(key.value())?, length })
+    }
+}
+
+impl Transform for Mac {
+    fn update(&mut self, input: &[u8], _: &mut [u8]) -> Result<usize> {
+        self.state.update(input).map(|()| 0)
+    }
+
+    fn finish_length(&self) -> usize {
+        self.length
+    }
+
+    fn finish(&mut self, out: &mut [u8]) -> Result<usize> {
+        out[..self.length].copy_from_slice(&self.state.finish()?[..self.length]);
+        Ok(self.length)
+    }
+}
+
+macro_rules! xcbc {
+    ($id:ident, $length:expr) => {
+        row!($id, Shape::None, &[CKK_AES], (16, 16), false,
+            sign: |key, params| Ok(Box::new(Mac::new(&key, &params, $length)?)),
+            verify: |key, params| Ok(Box::new(MacVerify(Box::new(Mac::new(&key, &params, $length)?)))))
+    };
+}
+
+pub const ROWS: &[Mechanism] = &[xcbc!(CKM_AES_XCBC_MAC, BLOCK), xcbc!(CKM_AES_XCBC_MAC_96, 12)];

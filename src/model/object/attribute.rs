@@ -1,0 +1,316 @@
+//! Attribute types, their shapes, and values that own their bytes.
+//!
+//! To add an attribute: a row in the table below, and rows in `rules/rows.rs` for the classes that have it.
+
+use super::Template;
+use cryptoki_sys::*;
+use strongroom_base::error::{Error, Result};
+use strongroom_crypto::Secret;
+
+/// CK_ATTRIBUTE_TYPE, widened.
+pub type AttributeType = u64;
+
+/// What the bytes of an attribute mean.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Shape {
+    Bool,
+    Ulong,
+    Bytes,
+    /// Bytes that are key material when the object is a key.
+    Secret,
+    Date,
+    /// CK_MECHANISM_TYPE array.
+    Mechanisms,
+    /// CKF_ARRAY_ATTRIBUTE: a nested template.
+    Template,
+}
+
+/// An attribute's value.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Value {
+    Bool(bool),
+    Ulong(u64),
+    Bytes(Vec<u8>),
+    Secret(Secret),
+    /// YYYYMMDD in ASCII, or none (an empty CK_DATE).
+    Date(Option<[u8; 8]>),
+    Mechanisms(Vec<u64>),
+    Template(Template),
+}
+
+/// NSS: marks the two halves of a key pair.
+pub const CKA_NSS_DB: AttributeType = 0xd5a0_db00;
+/// NSS: the mail address of a certificate.
+pub const CKA_NSS_EMAIL: AttributeType = 0xce53_4352;
+/// Ours: the owner's name. Setting it gives the object to another user. A public object stores the owner's id; for
+/// a private one, the record's header has it.
+pub const CKA_STRONGROOM_OWNER: AttributeType = CKA_VENDOR_DEFINED as AttributeType | 0x5352_0002;
+/// Ours: the names of the users a key is shared with, one on each line. Never stored: they are the users who have
+/// the object's data key.
+pub const CKA_STRONGROOM_SHARED_WITH: AttributeType = CKA_VENDOR_DEFINED as AttributeType | 0x5352_0003;
+
+/// Ours: each cryptographic operation with the key is recorded in the audit log (`include/strongroom.h`).
+pub const CKA_STRONGROOM_AUDIT_USE: AttributeType = CKA_VENDOR_DEFINED as AttributeType | 0x5352_0001;
+
+/// Ours: nobody uses the key until its owner resumes it.
+pub const CKA_STRONGROOM_SUSPENDED: AttributeType = CKA_VENDOR_DEFINED as AttributeType | 0x5352_0010;
+/// Ours: counts the versions of a key, from 1.
+pub const CKA_STRONGROOM_VERSION: AttributeType = CKA_VENDOR_DEFINED as AttributeType | 0x5352_0011;
+/// Ours: the CKA_UNIQUE_ID of the first version; empty for a key that was never replaced.
+pub const CKA_STRONGROOM_SERIES: AttributeType = CKA_VENDOR_DEFINED as AttributeType | 0x5352_0012;
+/// Ours: a newer version replaced this key.
+pub const CKA_STRONGROOM_RETIRED: AttributeType = CKA_VENDOR_DEFINED as AttributeType | 0x5352_0013;
+/// Ours: when the key came into the token's file (RFC 3339, UTC).
+pub const CKA_STRONGROOM_MADE_AT: AttributeType = CKA_VENDOR_DEFINED as AttributeType | 0x5352_0014;
+/// Ours: who gave the object to its owner. Stored as the user's id, and read as the name.
+pub const CKA_STRONGROOM_GIVEN_BY: AttributeType = CKA_VENDOR_DEFINED as AttributeType | 0x5352_0015;
+
+macro_rules! attributes {
+    (Bool: $($flag:ident),+; $($shape:ident: $($name:ident),+;)*) => {
+        /// Every known attribute: type, name, shape.
+        pub const KNOWN: &[(AttributeType, &str, Shape)] =
+            &[$(($flag, stringify!($flag), Shape::Bool),)+ $($(($name, stringify!($name), Shape::$shape),)+)*];
+
+        fn row(kind: AttributeType) -> Option<(&'static str, Shape)> {
+            match kind {
+                $($flag => Some((stringify!($flag), Shape::Bool)),)+
+                $($($name => Some((stringify!($name), Shape::$shape)),)+)*
+                _ => None,
+            }
+        }
+
+        /// The CK_BBOOL attributes, counted.
+        #[allow(non_camel_case_types, clippy::upper_case_acronyms)]
+        enum Flag { $($flag),+ }
+
+        /// The CK_BBOOL attributes by the place of their bit, sorted by type.
+        pub const FLAGS: &[AttributeType] = &[$($flag),+];
+
+        /// One bit for each CK_BBOOL attribute, and 0 for any other. The bits are never stored.
+        #[inline]
+        pub const fn bit(kind: AttributeType) -> u32 {
+            match kind {
+                $($flag => 1 << Flag::$flag as u32,)+
+                _ => 0,
+            }
+        }
+    };
+}
+
+attributes! {
+    // In the order of their numbers.
+    Bool: CKA_TOKEN, CKA_PRIVATE, CKA_TRUSTED, CKA_SENSITIVE, CKA_ENCRYPT, CKA_DECRYPT, CKA_WRAP, CKA_UNWRAP, CKA_SIGN,
+        CKA_SIGN_RECOVER, CKA_VERIFY, CKA_VERIFY_RECOVER, CKA_DERIVE, CKA_EXTRACTABLE, CKA_LOCAL,
+        CKA_NEVER_EXTRACTABLE, CKA_ALWAYS_SENSITIVE, CKA_MODIFIABLE, CKA_COPYABLE, CKA_DESTROYABLE,
+        CKA_ALWAYS_AUTHENTICATE, CKA_WRAP_WITH_TRUSTED, CKA_ENCAPSULATE, CKA_DECAPSULATE,
+        CKA_STRONGROOM_AUDIT_USE, CKA_STRONGROOM_SUSPENDED, CKA_STRONGROOM_RETIRED;
+    Ulong: CKA_CLASS, CKA_KEY_TYPE, CKA_CERTIFICATE_TYPE, CKA_CERTIFICATE_CATEGORY, CKA_JAVA_MIDP_SECURITY_DOMAIN,
+        CKA_NAME_HASH_ALGORITHM, CKA_KEY_GEN_MECHANISM, CKA_MODULUS_BITS, CKA_VALUE_LEN, CKA_PROFILE_ID,
+        CKA_OBJECT_VALIDATION_FLAGS, CKA_STRONGROOM_VERSION, CKA_PARAMETER_SET, CKA_VALUE_BITS,
+        CKA_HSS_LEVELS, CKA_HSS_LMS_TYPE, CKA_HSS_LMOTS_TYPE, CKA_TRUST_SERVER_AUTH,
+        CKA_TRUST_CLIENT_AUTH, CKA_TRUST_CODE_SIGNING, CKA_TRUST_EMAIL_PROTECTION, CKA_TRUST_IPSEC_IKE,
+        CKA_TRUST_TIME_STAMPING, CKA_TRUST_OCSP_SIGNING, CKA_VALIDATION_TYPE, CKA_VALIDATION_LEVEL,
+        CKA_VALIDATION_FLAG, CKA_VALIDATION_AUTHORITY_TYPE;
+    Bytes: CKA_LABEL, CKA_UNIQUE_ID, CKA_APPLICATION, CKA_OBJECT_ID, CKA_ID, CKA_SUBJECT, CKA_ISSUER,
+        CKA_SERIAL_NUMBER, CKA_URL, CKA_HASH_OF_SUBJECT_PUBLIC_KEY, CKA_HASH_OF_ISSUER_PUBLIC_KEY, CKA_HASH_OF_CERTIFICATE, CKA_CHECK_VALUE,
+        CKA_PUBLIC_KEY_INFO, CKA_MODULUS, CKA_PUBLIC_EXPONENT, CKA_EC_PARAMS, CKA_EC_POINT, CKA_NSS_DB, CKA_NSS_EMAIL,
+        CKA_PRIME, CKA_BASE,
+        CKA_VALIDATION_VERSION, CKA_VALIDATION_MODULE_ID, CKA_VALIDATION_COUNTRY, CKA_VALIDATION_CERTIFICATE_IDENTIFIER,
+        CKA_VALIDATION_CERTIFICATE_URI, CKA_VALIDATION_VENDOR_URI, CKA_VALIDATION_PROFILE,
+        CKA_STRONGROOM_OWNER, CKA_STRONGROOM_SHARED_WITH, CKA_STRONGROOM_SERIES, CKA_STRONGROOM_MADE_AT,
+        CKA_STRONGROOM_GIVEN_BY;
+    Secret: CKA_VALUE, CKA_PRIVATE_EXPONENT, CKA_PRIME_1, CKA_PRIME_2, CKA_EXPONENT_1, CKA_EXPONENT_2, CKA_COEFFICIENT,
+        CKA_SEED;
+    Date: CKA_START_DATE, CKA_END_DATE;
+    Mechanisms: CKA_ALLOWED_MECHANISMS;
+    Template: CKA_WRAP_TEMPLATE, CKA_UNWRAP_TEMPLATE, CKA_DERIVE_TEMPLATE, CKA_ENCAPSULATE_TEMPLATE,
+        CKA_DECAPSULATE_TEMPLATE;
+}
+
+/// The shape of an attribute; `None` if it is unknown.
+pub fn shape(kind: AttributeType) -> Option<Shape> {
+    row(kind).map(|(_, shape)| shape)
+}
+
+/// The standard's name, e.g. `CKA_LABEL`, for logs and the CLI.
+pub fn name(kind: AttributeType) -> Option<&'static str> {
+    row(kind).map(|(name, _)| name)
+}
+
+/// A big integer without its leading zeros, which mean nothing. A program that took the number out of a certificate
+/// has one in front, and others fill it up to whole words. Other attributes keep their bytes as they are.
+pub fn plain(kind: AttributeType, bytes: &[u8]) -> &[u8] {
+    let is_number = matches!(
+        kind,
+        CKA_MODULUS
+            | CKA_PUBLIC_EXPONENT
+            | CKA_PRIVATE_EXPONENT
+            | CKA_PRIME_1
+            | CKA_PRIME_2
+            | CKA_EXPONENT_1
+            | CKA_EXPONENT_2
+            | CKA_COEFFICIENT
+            | CKA_PRIME
+            | CKA_BASE
+    );
+    if is_number { digits(bytes) } else { bytes }
+}
+
+/// A big-endian number without leading zeros. Zero keeps one byte, because an empty value means that there is no
+/// number.
+pub fn digits(bytes: &[u8]) -> &[u8] {
+    let zeros = bytes.iter().take_while(|byte| **byte == 0).count();
+    &bytes[zeros.min(bytes.len().saturating_sub(1))..]
+}
+
+/// Reads a CK_ULONG of this platform.
+fn ulong(bytes: &[u8]) -> Option<u64> {
+    bytes.try_into().ok().map(CK_ULONG::from_ne_bytes)
+}
+
+impl Value {
+    /// Reads a value from C, in native byte order and with the platform's CK_ULONG. `AttributeTypeInvalid` for an
+    /// unknown type, `AttributeValueInvalid` for a wrong length. Any nonzero byte of a CK_BBOOL is true. Big
+    /// integers become [`plain`]. `ffi` reads nested templates.
+    pub fn from_c(kind: AttributeType, bytes: &[u8]) -> Result<Value> {
+        let invalid = Error::AttributeValueInvalid;
+        Ok(match shape(kind).ok_or(Error::AttributeTypeInvalid)? {
+            Shape::Bool => match bytes {
+                [byte] => Value::Bool(*byte != 0),
+                _ => return Err(invalid),
+            },
+            Shape::Ulong => Value::Ulong(ulong(bytes).ok_or(invalid)?),
+            Shape::Bytes => Value::Bytes(plain(kind, bytes).to_vec()),
+            Shape::Secret => Value::Secret(Secret::from(plain(kind, bytes))),
+            Shape::Date if bytes.is_empty() => Value::Date(None),
+            Shape::Date => {
+                let date: [u8; 8] = bytes.try_into().map_err(|_| invalid)?;
+                if date.iter().all(u8::is_ascii_digit) {
+                    Value::Date(Some(date))
+                } else {
+                    return Err(invalid);
+                }
+            }
+            Shape::Mechanisms => {
+                let numbers = bytes.chunks(size_of::<CK_ULONG>()).map(ulong).collect::<Option<Vec<_>>>();
+                Value::Mechanisms(numbers.ok_or(invalid)?)
+            }
+            Shape::Template => return Err(invalid),
+        })
+    }
+
+    /// The value as C receives it. `ffi` writes nested templates.
+    pub fn to_c(&self) -> Secret {
+        match self {
+            Value::Bool(flag) => Secret::from(&[u8::from(*flag)][..]),
+            Value::Ulong(number) => Secret::from(&(*number as CK_ULONG).to_ne_bytes()[..]),
+            Value::Bytes(bytes) => Secret::from(&bytes[..]),
+            Value::Secret(bytes) => bytes.clone(),
+            Value::Date(date) => Secret::from(date.as_ref().map_or(&[][..], |d| &d[..])),
+            Value::Mechanisms(numbers) => {
+                Secret::from(numbers.iter().flat_map(|n| (*n as CK_ULONG).to_ne_bytes()).collect::<Vec<u8>>())
+            }
+            Value::Template(_) => Secret::default(),
+        }
+    }
+
+    /// The bytes of a byte string, secret or not.
+    pub fn bytes(&self) -> Option<&[u8]> {
+        match self {
+            Value::Bytes(bytes) => Some(bytes),
+            Value::Secret(bytes) => Some(bytes),
+            _ => None,
+        }
+    }
+
+    /// Whether both have the same value, no matter whether the bytes are held as a secret.
+    pub fn same(&self, other: &Value) -> bool {
+        match (self.bytes(), other.bytes()) {
+            (Some(mine), Some(theirs)) => mine == theirs,
+            _ => self == other,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_flag_has_a_bit_of_its_own() {
+        let flags = KNOWN.iter().filter(|(.., shape)| *shape == Shape::Bool);
+        let bits = flags.clone().fold(0, |bits, (kind, ..)| bits | bit(*kind));
+        assert_eq!(bits.count_ones() as usize, flags.count());
+        assert_eq!(bit(CKA_LABEL), 0);
+        assert!(FLAGS.is_sorted());
+        assert!(FLAGS.iter().enumerate().all(|(place, kind)| bit(*kind) == 1 << place));
+    }
+
+    #[test]
+    fn every_attribute_is_known_once() {
+        for (place, (kind, label, _)) in KNOWN.iter().enumerate() {
+            assert!(KNOWN[..place].iter().all(|(earlier, _, _)| earlier != kind), "{label}");
+            assert_eq!(name(*kind), Some(*label));
+        }
+        assert_eq!((shape(0x7777_7777), name(0x7777_7777)), (None, None));
+    }
+
+    #[test]
+    fn what_c_gives_is_what_c_gets() {
+        let ulong = 7u64.to_ne_bytes();
+        let list: Vec<u8> = [1u64, 2].iter().flat_map(|number| number.to_ne_bytes()).collect();
+        for (kind, bytes, value) in [
+            (CKA_TOKEN, &[1][..], Value::Bool(true)),
+            (CKA_CLASS, &ulong, Value::Ulong(7)),
+            (CKA_LABEL, b"name", Value::Bytes(b"name".to_vec())),
+            (CKA_LABEL, b"", Value::Bytes(vec![])),
+            (CKA_VALUE, b"key", Value::Secret(b"key"[..].into())),
+            (CKA_END_DATE, b"20301231", Value::Date(Some(*b"20301231"))),
+            (CKA_END_DATE, b"", Value::Date(None)),
+            (CKA_ALLOWED_MECHANISMS, &list, Value::Mechanisms(vec![1, 2])),
+            (CKA_ALLOWED_MECHANISMS, b"", Value::Mechanisms(vec![])),
+        ] {
+            let read = Value::from_c(kind, bytes).unwrap();
+            assert_eq!((&read.to_c()[..], &read), (bytes, &value));
+        }
+        assert_eq!(Value::from_c(CKA_TOKEN, &[0xff]), Ok(Value::Bool(true)), "any nonzero byte is true");
+    }
+
+    #[test]
+    fn big_integers_are_numbers() {
+        let read = |kind, bytes| Value::from_c(kind, bytes).unwrap().to_c().to_vec();
+        for kind in
+            [CKA_MODULUS, CKA_PUBLIC_EXPONENT, CKA_PRIVATE_EXPONENT, CKA_PRIME, CKA_BASE, CKA_COEFFICIENT]
+        {
+            assert_eq!(read(kind, &[0, 0, 1, 0, 1]), [1, 0, 1], "{:?}", name(kind));
+            assert_eq!(read(kind, &[0, 0]), [0], "zero is a number");
+            assert!(read(kind, &[]).is_empty(), "and none is none");
+        }
+        assert_eq!(read(CKA_ID, &[0, 1]), [0, 1], "an ID is no number");
+    }
+
+    #[test]
+    fn wrong_lengths_are_refused() {
+        for (kind, length) in [
+            (CKA_TOKEN, 0),
+            (CKA_TOKEN, 8),
+            (CKA_CLASS, 0),
+            (CKA_CLASS, 4),
+            (CKA_CLASS, 9),
+            (CKA_START_DATE, 7),
+            (CKA_START_DATE, 8),
+            (CKA_ALLOWED_MECHANISMS, 12),
+            (CKA_WRAP_TEMPLATE, 0),
+        ] {
+            let answer = Value::from_c(kind, &vec![0; length]);
+            assert_eq!(answer, Err(Error::AttributeValueInvalid), "{:?} {length}", name(kind));
+        }
+        assert_eq!(Value::from_c(0x7777_7777, &[]), Err(Error::AttributeTypeInvalid));
+    }
+
+    #[test]
+    fn secrets_are_not_printed() {
+        let shown = format!("{:?}", Value::from_c(CKA_VALUE, b"hunter2"));
+        assert!(!shown.contains("hunter2") && !shown.contains("104"), "{shown}");
+    }
+}

@@ -1,0 +1,143 @@
+//! Reads from an X.509 certificate the attributes that a caller left out, and whether it is valid.
+
+use super::{Object, Value};
+use cryptoki_sys::*;
+use std::time::{SystemTime, UNIX_EPOCH};
+use strongroom_base::error::{Error, Result};
+use strongroom_crypto::Hash;
+use strongroom_crypto::der::{GENERALIZED_TIME, INTEGER, OCTET_STRING, OID, Reader, SEQUENCE, UTC_TIME};
+
+/// Fills CKA_SUBJECT, CKA_ISSUER, CKA_SERIAL_NUMBER, CKA_PUBLIC_KEY_INFO and CKA_CHECK_VALUE from CKA_VALUE where
+/// they are absent or empty. An empty check value stays empty: the caller declined it. If the value is no X.509
+/// certificate, only the check value is filled. Without a value `TemplateIncomplete`, unless CKA_URL and both key
+/// hashes say where to find it (§4.6.3).
+pub fn fill(object: &mut Object) -> Result<()> {
+    let value = object.bytes(CKA_VALUE).to_vec();
+    if value.is_empty() {
+        let instead = [CKA_URL, CKA_HASH_OF_SUBJECT_PUBLIC_KEY, CKA_HASH_OF_ISSUER_PUBLIC_KEY];
+        let missing = instead.iter().any(|kind| object.bytes(*kind).is_empty());
+        return if missing { Err(Error::TemplateIncomplete) } else { Ok(()) };
+    }
+    let x509 = object.number(CKA_CERTIFICATE_TYPE) == Some(CKC_X_509);
+    if let Some(parts) = parts(&value).filter(|_| x509) {
+        for (kind, bytes) in parts {
+            if object.bytes(kind).is_empty() {
+                object.set(kind, Value::Bytes(bytes.to_vec()));
+            }
+        }
+    }
+    if object.get(CKA_CHECK_VALUE).is_none() {
+        object.set(CKA_CHECK_VALUE, Value::Bytes(Hash::Sha1.digest(&value)[..3].to_vec()));
+    }
+    Ok(())
+}
+
+/// Where a moment lies in a certificate's validity period.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Period {
+    NotYetValid,
+    Valid,
+    Expired,
+}
+
+impl Period {
+    /// `None`: this is no X.509 certificate.
+    pub fn of(der: &[u8], now: SystemTime) -> Option<Period> {
+        let [begins, ends] = validity(der)?;
+        Some(match timestamp(now) {
+            now if now < begins => Period::NotYetValid,
+            now if now > ends => Period::Expired,
+            _ => Period::Valid,
+        })
+    }
+
+    /// What is appended to the label of a certificate that is stored beside a valid one.
+    pub fn label_suffix(self) -> &'static str {
+        match self {
+            Period::NotYetValid => ".upcoming",
+            Period::Valid => "",
+            Period::Expired => ".expired",
+        }
+    }
+}
+
+/// A certificate's label without [`Period::label_suffix`].
+pub fn without_period_suffix(label: &str) -> &str {
+    let mut suffixes = [Period::NotYetValid, Period::Expired].into_iter().map(Period::label_suffix);
+    suffixes.find_map(|suffix| label.strip_suffix(suffix)).unwrap_or(label)
+}
+
+/// A moment in the form of [`validity`], which sorts as text.
+pub fn timestamp(at: SystemTime) -> Vec<u8> {
+    // RFC 3339 has no year after 9999, and `humantime` none before 1970.
+    let last = UNIX_EPOCH + std::time::Duration::from_secs(253_402_300_799);
+    let text = humantime::format_rfc3339_seconds(at.clamp(UNIX_EPOCH, last)).to_string();
+    text.bytes().filter(|byte| byte.is_ascii_digit() || *byte == b'Z').collect()
+}
+
+/// Whether the basic constraints of an X.509 certificate say that it is a CA's (RFC 5280 §4.2.1.9).
+pub fn is_ca(der: &[u8]) -> bool {
+    const BOOLEAN: u8 = 0x01;
+    const EXTENSIONS: u8 = 0xa3;
+    const BASIC_CONSTRAINTS: &[u8] = &[0x55, 0x1d, 0x13];
+    let ca_flag = || {
+        let mut body = Reader::new(der).sequence()?.sequence()?;
+        while let Some(tag) = body.peek().filter(|tag| *tag != EXTENSIONS) {
+            body.take(tag)?;
+        }
+        let mut extensions = Reader::new(body.take(EXTENSIONS)?).sequence()?;
+        loop {
+            let mut extension = extensions.sequence()?;
+            if extension.take(OID)? == BASIC_CONSTRAINTS {
+                if extension.peek() == Some(BOOLEAN) {
+                    extension.take(BOOLEAN)?;
+                }
+                return Reader::new(extension.take(OCTET_STRING)?).sequence()?.take(BOOLEAN);
+            }
+        }
+    };
+    ca_flag().is_some_and(|flag| flag != [0])
+}
+
+/// When an X.509 certificate begins and ends to be good, as YYYYMMDDHHMMSSZ. `None`: it is none.
+pub fn validity(der: &[u8]) -> Option<[Vec<u8>; 2]> {
+    let mut body = Reader::new(der).sequence()?.sequence()?;
+    if body.peek() == Some(0xa0) {
+        body.take(0xa0)?;
+    }
+    body.take_whole(INTEGER)?;
+    body.take(SEQUENCE)?;
+    body.take(SEQUENCE)?;
+    let mut times = body.sequence()?;
+    let mut next = || match times.peek()? {
+        UTC_TIME => {
+            let text = times.take(UTC_TIME)?;
+            // RFC 5280 §4.1.2.5.1: the years 1950 to 2049.
+            let century: &[u8] = if text.first()? < &b'5' { b"20" } else { b"19" };
+            Some([century, text].concat())
+        }
+        _ => Some(times.take(GENERALIZED_TIME)?.to_vec()),
+    };
+    Some([next()?, next()?])
+}
+
+/// Parses a TBSCertificate (RFC 5280 §4.1) up to the public key.
+fn parts(der: &[u8]) -> Option<[(u64, &[u8]); 4]> {
+    let mut certificate = Reader::new(der).sequence()?;
+    let mut body = certificate.sequence()?;
+    if body.peek() == Some(0xa0) {
+        body.take(0xa0)?;
+    }
+    let serial = body.take_whole(INTEGER)?;
+    body.take(SEQUENCE)?;
+    let issuer = body.take_whole(SEQUENCE)?;
+    body.take(SEQUENCE)?;
+    let subject = body.take_whole(SEQUENCE)?;
+    let key = body.take_whole(SEQUENCE)?;
+    Some([
+        (CKA_SERIAL_NUMBER, serial),
+        (CKA_ISSUER, issuer),
+        (CKA_SUBJECT, subject),
+        (CKA_PUBLIC_KEY_INFO, key),
+    ])
+}

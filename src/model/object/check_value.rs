@@ -1,0 +1,47 @@
+//! CKA_CHECK_VALUE of secret keys: three bytes of an encrypted block of zeros, or of the value's SHA-1 (PKCS#11 3.2
+//! §4.10.2).
+//!
+//! Programs make many session keys whose check value nobody reads, so it is computed when somebody does. Keys that are
+//! made on the token have it stored.
+
+use super::{Object, Value};
+use cryptoki_sys::*;
+use strongroom_base::error::{Error, Result};
+use strongroom_crypto::{Direction, Hash, Mode, aes, triple_des};
+
+fn compute(key_type: Option<u64>, value: &[u8]) -> Result<Vec<u8>> {
+    Ok(match key_type {
+        Some(CKK_AES) => aes::encrypt_block(value, &[0; 16])?[..3].to_vec(),
+        Some(CKK_DES3) => {
+            let (schedule, mut block) = (triple_des::Schedule::new(value)?, [0; 8]);
+            triple_des::BlockCipher::new(Mode::Ecb, Direction::Encrypt, &schedule, &[])?
+                .update(&[0; 8], &mut block)?;
+            block[..3].to_vec()
+        }
+        _ => Hash::Sha1.digest(value)[..3].to_vec(),
+    })
+}
+
+/// The check value that an object without this attribute has: empty, unless it is a secret key.
+pub fn of(object: &Object) -> Value {
+    let value = object.bytes(CKA_VALUE);
+    if object.class() != CKO_SECRET_KEY || value.is_empty() {
+        return Value::Bytes(Vec::new());
+    }
+    Value::Bytes(compute(object.key_type(), value).unwrap_or_default())
+}
+
+/// Completes a new object. `AttributeValueInvalid` if the caller gave a secret key another check value than its own. An
+/// empty one stays empty: the caller declined it.
+pub fn complete(object: &mut Object) -> Result<()> {
+    let given = object.get(CKA_CHECK_VALUE);
+    if object.class() != CKO_SECRET_KEY || given.and_then(Value::bytes).is_some_and(<[u8]>::is_empty) {
+        return Ok(());
+    }
+    match given {
+        Some(given) if !given.same(&of(object)) => return Err(Error::AttributeValueInvalid),
+        None if object.is_token() => object.set(CKA_CHECK_VALUE, of(object)),
+        _ => {}
+    }
+    Ok(())
+}

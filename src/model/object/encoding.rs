@@ -1,0 +1,149 @@
+//! The stored form of an object: count (u32), then for each attribute its type (u64), the shape
+//! (u8), a length (u32) and the bytes; all little-endian, independent of the size of CK_ULONG.
+//!
+//! | shape | value |
+//! |---|---|
+//! | 1, 2 | true or false as one byte; a number u64 |
+//! | 3, 4 | bytes; secret bytes |
+//! | 5 | a date: 8 digits, or nothing |
+//! | 6 | mechanisms, each u64 |
+//! | 7 | attributes in this same form. A list of other things has its entries numbered from 0 |
+//!
+//! CKA_UNIQUE_ID is the record's id. In a public object, CKA_STRONGROOM_OWNER is the id of the user who made it.
+
+use super::{AttributeType, Object, Template, Value};
+use strongroom_base::error::{Error, Result};
+use strongroom_crypto::Secret;
+
+/// The deepest nesting of templates. Anything deeper is damage or an attack.
+const DEEPEST: usize = 4;
+
+impl Object {
+    pub fn encode(&self) -> Secret {
+        Secret::from(encode(&self.attributes()))
+    }
+
+    /// `DeviceError` when the bytes are not exactly one encoded object.
+    pub fn decode(bytes: &[u8]) -> Result<Object> {
+        let attributes =
+            decode(bytes, 0).ok_or_else(|| Error::DeviceError.because("an object does not decode"))?;
+        Ok(Object::new(attributes))
+    }
+}
+
+fn borrowed(template: &Template) -> Vec<(AttributeType, &Value)> {
+    template.iter().map(|(kind, value)| (*kind, value)).collect()
+}
+
+fn encode(attributes: &[(AttributeType, &Value)]) -> Vec<u8> {
+    let size = attributes.iter().map(|(_, value)| 13 + value.bytes().map_or(16, <[u8]>::len)).sum::<usize>();
+    // Room for everything at once: a vector that grows leaves copies of secrets behind.
+    let mut out = Vec::with_capacity(size + 4 + nested_size(attributes));
+    out.extend_from_slice(&(attributes.len() as u32).to_le_bytes());
+    for (kind, value) in attributes {
+        let mut append = |tag: u8, body: &[u8]| {
+            out.extend_from_slice(&kind.to_le_bytes());
+            out.push(tag);
+            out.extend_from_slice(&(body.len() as u32).to_le_bytes());
+            out.extend_from_slice(body);
+        };
+        match value {
+            Value::Bool(flag) => append(1, &[u8::from(*flag)]),
+            Value::Ulong(number) => append(2, &number.to_le_bytes()),
+            Value::Bytes(bytes) => append(3, bytes),
+            Value::Secret(bytes) => append(4, bytes),
+            Value::Date(date) => append(5, date.as_ref().map_or(&[][..], |date| &date[..])),
+            Value::Mechanisms(numbers) => {
+                append(6, &Vec::from_iter(numbers.iter().flat_map(|n| n.to_le_bytes())))
+            }
+            Value::Template(template) => append(7, &Secret::from(encode(&borrowed(template)))),
+        }
+    }
+    out
+}
+
+fn nested_size(attributes: &[(AttributeType, &Value)]) -> usize {
+    let nested = |value: &Value| match value {
+        Value::Mechanisms(numbers) => 8 * numbers.len(),
+        Value::Template(template) => encode(&borrowed(template)).len(),
+        _ => 0,
+    };
+    attributes.iter().map(|(_, value)| nested(value)).sum()
+}
+
+fn decode(bytes: &[u8], depth: usize) -> Option<Template> {
+    let (count, mut rest) = bytes.split_first_chunk::<4>()?;
+    let mut attributes = Vec::new();
+    for _ in 0..u32::from_le_bytes(*count) {
+        let (kind, after) = rest.split_first_chunk::<8>()?;
+        let (tag, after) = after.split_first()?;
+        let (length, after) = after.split_first_chunk::<4>()?;
+        let (body, after) = after.split_at_checked(u32::from_le_bytes(*length) as usize)?;
+        attributes.push((u64::from_le_bytes(*kind), value(*tag, body, depth)?));
+        rest = after;
+    }
+    rest.is_empty().then_some(attributes)
+}
+
+fn value(tag: u8, body: &[u8], depth: usize) -> Option<Value> {
+    Some(match (tag, body) {
+        (1, [flag @ (0 | 1)]) => Value::Bool(*flag == 1),
+        (2, _) => Value::Ulong(u64::from_le_bytes(body.try_into().ok()?)),
+        (3, _) => Value::Bytes(body.to_vec()),
+        (4, _) => Value::Secret(Secret::from(body)),
+        (5, []) => Value::Date(None),
+        (5, _) => Value::Date(Some(body.try_into().ok()?)),
+        (6, _) => {
+            let number = |bytes: &[u8]| bytes.try_into().ok().map(u64::from_le_bytes);
+            Value::Mechanisms(body.chunks(8).map(number).collect::<Option<_>>()?)
+        }
+        (7, _) if depth < DEEPEST => Value::Template(decode(body, depth + 1)?),
+        _ => return None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    fn any_value() -> impl Strategy<Value = Value> {
+        let leaf = prop_oneof![
+            any::<bool>().prop_map(Value::Bool),
+            any::<u64>().prop_map(Value::Ulong),
+            any::<Vec<u8>>().prop_map(Value::Bytes),
+            any::<Vec<u8>>().prop_map(|b| Value::Secret(Secret::from(b))),
+            any::<Option<[u8; 8]>>().prop_map(Value::Date),
+            any::<Vec<u64>>().prop_map(Value::Mechanisms),
+        ];
+        leaf.prop_recursive(3, 20, 4, |inner| {
+            prop::collection::vec((any::<u64>(), inner), 0..4).prop_map(Value::Template)
+        })
+    }
+
+    proptest! {
+        #[test]
+        fn objects_come_back(attributes in prop::collection::vec((any::<u64>(), any_value()), 0..12)) {
+            let object = Object::new(attributes);
+            let bytes = object.encode();
+            prop_assert_eq!(Object::decode(&bytes).unwrap(), object);
+            for end in 0..bytes.len() {
+                prop_assert!(Object::decode(&bytes[..end]).is_err());
+            }
+        }
+
+        /// A changed byte is refused, or gives an object like others.
+        #[test]
+        fn what_is_read_can_be_written(
+            attributes in prop::collection::vec((any::<u64>(), any_value()), 1..4),
+            (at, byte) in any::<(prop::sample::Index, u8)>(),
+        ) {
+            let mut bytes = Object::new(attributes).encode().to_vec();
+            let at = at.index(bytes.len());
+            bytes[at] = byte;
+            if let Ok(object) = Object::decode(&bytes) {
+                prop_assert_eq!(Object::decode(&object.encode()).unwrap(), object);
+            }
+        }
+    }
+}

@@ -1,0 +1,178 @@
+//! Search terms: which attributes are indexed, and whether an object matches a template.
+
+use super::attribute::{CKA_STRONGROOM_SERIES, digits, plain};
+use super::rules::Rules;
+use super::{AttributeType, Object, Template, Value};
+use cryptoki_sys::*;
+use std::borrow::Cow;
+use strongroom_crypto::der::{self, OCTET_STRING, Reader};
+use strongroom_crypto::{Curve, Edwards, Montgomery};
+
+/// The value of an indexed attribute. The store keeps a keyed hash of it, and finds objects by that hash.
+pub type Term = (AttributeType, Vec<u8>);
+
+/// The indexed attributes, the most selective first. CKA_UNIQUE_ID is the record's id, and needs no index.
+const INDEXED: &[AttributeType] = &[
+    CKA_ID,
+    CKA_LABEL,
+    CKA_SUBJECT,
+    CKA_SERIAL_NUMBER,
+    CKA_OBJECT_ID,
+    CKA_MODULUS,
+    CKA_EC_POINT,
+    CKA_STRONGROOM_SERIES,
+    CKA_ISSUER,
+    CKA_APPLICATION,
+    CKA_KEY_TYPE,
+    CKA_CLASS,
+];
+
+/// A point of an elliptic curve in the form that keys hold: a DER OCTET STRING. A search may also give the bare
+/// point.
+fn point(bytes: &[u8]) -> Cow<'_, [u8]> {
+    let mut reader = Reader::new(bytes);
+    let inner = reader.take(OCTET_STRING).filter(|_| reader.is_empty());
+    // A bare uncompressed point begins with 4, the tag of an OCTET STRING, and its second byte may look like a
+    // length.
+    let is_point = |length: usize| {
+        Edwards::ALL.iter().any(|curve| curve.length() == length)
+            || Montgomery::ALL.iter().any(|curve| curve.length() == length)
+            || Curve::ALL.iter().any(|curve| length == 1 + 2 * curve.field_length())
+    };
+    if inner.is_some_and(|inner| is_point(inner.len())) || !is_point(bytes.len()) {
+        Cow::Borrowed(bytes)
+    } else {
+        Cow::Owned(der::element(OCTET_STRING, &[bytes]))
+    }
+}
+
+/// The bytes of an attribute in the form that keys hold.
+fn held(kind: AttributeType, bytes: &[u8]) -> Cow<'_, [u8]> {
+    if kind == CKA_EC_POINT { point(bytes) } else { Cow::Borrowed(plain(kind, bytes)) }
+}
+
+fn term(kind: AttributeType, value: &Value) -> Option<Term> {
+    match value {
+        Value::Ulong(number) => Some((kind, number.to_le_bytes().to_vec())),
+        Value::Bytes(bytes) if !bytes.is_empty() => Some((kind, held(kind, bytes).into_owned())),
+        _ => None,
+    }
+}
+
+/// The terms under which an object is found.
+pub fn terms(object: &Object) -> Vec<Term> {
+    INDEXED.iter().filter_map(|kind| term(*kind, object.get(*kind)?)).collect()
+}
+
+/// The terms of a search template, the most selective first. They only narrow the search down; [`matches`] decides.
+pub fn query(template: &Template) -> Vec<Term> {
+    let given = |wanted: &AttributeType| template.iter().find(|(kind, _)| kind == wanted);
+    INDEXED.iter().filter_map(|kind| given(kind).and_then(|(kind, value)| term(*kind, value))).collect()
+}
+
+/// Whether different bytes mean the same number or the same point.
+fn means_the_same(object: &Object, kind: AttributeType, value: &[u8], wanted: &[u8]) -> bool {
+    // CKA_VALUE is a number in Diffie-Hellman and elliptic curve keys, and in no others.
+    if kind == CKA_VALUE && matches!(object.key_type(), Some(CKK_DH | CKK_EC)) {
+        return digits(value) == digits(wanted);
+    }
+    held(kind, value) == held(kind, wanted)
+}
+
+/// Whether the object has every attribute of the template with the same value. An attribute that may not be
+/// revealed (sensitive) never matches.
+pub fn matches(object: &Object, template: &Template) -> bool {
+    let Ok(rows) = Rules::of(object) else { return template.is_empty() };
+    template.iter().all(|(kind, wanted)| {
+        let Ok(value) = rows.look(object, *kind) else { return false };
+        match (value.bytes(), wanted.bytes()) {
+            (Some(value), Some(wanted)) => value == wanted || means_the_same(object, *kind, value, wanted),
+            _ => *value == *wanted,
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn finds_what_it_says() {
+        let object = Object::new(vec![
+            (CKA_CLASS, Value::Ulong(CKO_DATA)),
+            (CKA_LABEL, Value::Bytes(b"name".to_vec())),
+            (CKA_VALUE, Value::Bytes(b"text".to_vec())),
+        ]);
+        let matching = |kind, value| matches(&object, &vec![(kind, value)]);
+        assert!(matches(&object, &vec![]));
+        assert!(matching(CKA_LABEL, Value::Bytes(b"name".to_vec())));
+        assert!(matching(CKA_VALUE, Value::Secret(b"text"[..].into())));
+        assert!(matching(CKA_TOKEN, Value::Bool(false)));
+        assert!(matching(CKA_APPLICATION, Value::Bytes(vec![])));
+        assert!(!matching(CKA_LABEL, Value::Bytes(b"nam".to_vec())));
+        assert!(!matching(CKA_MODULUS, Value::Bytes(vec![])));
+        assert_eq!(terms(&object).len(), 2);
+        let search = vec![(CKA_CLASS, Value::Ulong(CKO_DATA)), (CKA_LABEL, Value::Bytes(b"name".to_vec()))];
+        assert_eq!(query(&search)[0].0, CKA_LABEL);
+        assert!(query(&vec![(CKA_LABEL, Value::Bytes(vec![]))]).is_empty());
+    }
+
+    #[test]
+    fn a_modulus_is_a_number() {
+        let key = Object::new(vec![
+            (CKA_CLASS, Value::Ulong(CKO_PUBLIC_KEY)),
+            (CKA_KEY_TYPE, Value::Ulong(CKK_RSA)),
+            (CKA_MODULUS, Value::Bytes(vec![0xc3, 1])),
+            (CKA_ID, Value::Bytes(vec![0, 1])),
+        ]);
+        let search = |kind, bytes: &[u8]| vec![(kind, Value::Bytes(bytes.to_vec()))];
+        assert!(matches(&key, &search(CKA_MODULUS, &[0, 0xc3, 1])));
+        assert!(terms(&key).contains(&query(&search(CKA_MODULUS, &[0, 0xc3, 1]))[0]));
+        assert!(!matches(&key, &search(CKA_MODULUS, &[1, 0xc3, 1])));
+        assert!(!matches(&key, &search(CKA_ID, &[1])), "an ID is not");
+    }
+
+    #[test]
+    fn a_point_is_found_in_both_forms() {
+        // The last one begins like an OCTET STRING of 63 bytes, but is a point of P-256.
+        for raw in [
+            vec![7; 32],
+            vec![7; 57],
+            vec![7; 56],
+            [&[4][..], &[7; 96]].concat(),
+            [&[4, 63][..], &[7; 63]].concat(),
+        ] {
+            let held = der::element(OCTET_STRING, &[&raw]);
+            let key = Object::new(vec![
+                (CKA_CLASS, Value::Ulong(CKO_PUBLIC_KEY)),
+                (CKA_KEY_TYPE, Value::Ulong(CKK_EC)),
+                (CKA_EC_POINT, Value::Bytes(held.clone())),
+            ]);
+            for wanted in [&raw, &held] {
+                let search = vec![(CKA_EC_POINT, Value::Bytes(wanted.clone()))];
+                assert!(matches(&key, &search), "{wanted:?}");
+                assert!(terms(&key).contains(&query(&search)[0]), "{wanted:?}");
+            }
+            let other = vec![(CKA_EC_POINT, Value::Bytes(vec![8; raw.len()]))];
+            assert!(!matches(&key, &other));
+        }
+    }
+
+    #[test]
+    fn nothing_is_learnt_of_a_sensitive_value() {
+        let key = |sensitive| {
+            Object::new(vec![
+                (CKA_CLASS, Value::Ulong(CKO_SECRET_KEY)),
+                (CKA_KEY_TYPE, Value::Ulong(CKK_AES)),
+                (CKA_VALUE, Value::Secret([7; 16][..].into())),
+                (CKA_EXTRACTABLE, Value::Bool(true)),
+                (CKA_SENSITIVE, Value::Bool(sensitive)),
+            ])
+        };
+        let guess = vec![(CKA_VALUE, Value::Secret([7; 16][..].into()))];
+        assert!(matches(&key(false), &guess));
+        assert!(!matches(&key(true), &guess));
+        assert!(query(&guess).is_empty(), "key material is in no index");
+        assert!(terms(&key(false)).iter().all(|(kind, _)| *kind != CKA_VALUE));
+    }
+}

@@ -1,0 +1,145 @@
+//! The encoding of the model's types in the administration protocol. The quoted names are the wire format and never change.
+
+use crate::mechanism::params::Iv;
+use crate::mechanism::{Mechanism, Params, all};
+use crate::object::Value;
+use crate::token::{Hosts, Info, Page, Role, Rotated, Rules, User};
+use crate::{Id, Purpose};
+use strongroom_base::codec::{Fault, Field, Fields, Read, Reader, Writer};
+
+/// Types that are sent as their fields.
+macro_rules! records {
+    ($($type:ident { $($field:ident as $wire:literal),+ })+) => {$(
+        impl Field for $type {
+            fn write(&self, to: &mut Writer) {
+                to.fields(&[$(($wire, &self.$field as &dyn Field)),+]);
+            }
+            fn read(from: &mut Reader<'_>) -> Read<Self> {
+                let mut fields = Fields::read(from)?;
+                Ok($type { $($field: fields.take($wire)?),+ })
+            }
+        }
+    )+};
+}
+
+records! {
+    User { name as "name", role as "role" }
+    Hosts { name as "name", is_cut_off as "is_cut_off", keys as "keys" }
+    Rules { max_failures as "max_failures", token_ivs as "token_ivs" }
+    Info { label as "label", serial as "serial", flags as "flags", min_pin_length as "min_pin_length", max_pin_length as "max_pin_length" }
+    Rotated { key as "key", public as "public", version as "version" }
+    Page { rows as "rows", looked as "looked", last as "last", more as "more" }
+}
+
+/// Types that are sent as the word for one of their variants, with its fields. Other variants are never sent.
+macro_rules! variants {
+    ($($type:ident { $($word:literal = $variant:ident { $($field:tt: $name:ident as $wire:literal),* })+ })+) => {$(
+        impl Field for $type {
+            fn write(&self, to: &mut Writer) {
+                match self {
+                    $($type::$variant { $($field: $name),* } => {
+                        to.fields(&[("kind", &$word.to_owned() as &dyn Field) $(, ($wire, $name))*]);
+                    })+
+                    #[allow(unreachable_patterns)]
+                    _ => to.fields(&[]),
+                }
+            }
+            fn read(from: &mut Reader<'_>) -> Read<Self> {
+                let mut fields = Fields::read(from)?;
+                let kind: String = fields.take("kind")?;
+                let read = match &*kind {
+                    $($word => $type::$variant { $($field: fields.take($wire)?),* },)+
+                    _ => return Err(Fault::Unknown(kind)),
+                };
+                fields.end()?;
+                Ok(read)
+            }
+        }
+    )+};
+}
+
+variants! {
+    Role {
+        "officer" = Officer {}
+        "user" = User {}
+    }
+    Purpose {
+        "encrypt" = Encrypt {}
+        "decrypt" = Decrypt {}
+        "digest" = Digest {}
+        "sign" = Sign {}
+        "verify" = Verify {}
+    }
+    Params {
+        "none" = None {}
+        "iv" = Iv { 0: iv as "iv" }
+        "mac-length" = MacLength { 0: length as "length" }
+        "pss" = Pss { hash: hash as "hash", mgf: mgf as "mgf", salt_length: salt_length as "salt_length" }
+        "oaep" = Oaep { hash: hash as "hash", mgf: mgf as "mgf", label: label as "label" }
+        "rsa-aes" = RsaAes { key_bits: key_bits as "key_bits", hash: hash as "hash", mgf: mgf as "mgf", label: label as "label" }
+        "ctr" = Ctr { counter_bits: counter_bits as "counter_bits", block: block as "block" }
+        "gcm" = Gcm { iv: iv as "iv", aad: aad as "aad", tag_bits: tag_bits as "tag_bits" }
+        "ccm" = Ccm { data_length: data_length as "data_length", nonce: nonce as "nonce", aad: aad as "aad", tag_length: tag_length as "tag_length" }
+        "chacha20" = ChaCha20 { block: block as "block", nonce: nonce as "nonce" }
+        "chacha20-poly1305" = ChaCha20Poly1305 { nonce: nonce as "nonce", aad: aad as "aad" }
+        "sign-context" = SignContext { deterministic: deterministic as "deterministic", context: context as "context", hash: hash as "hash" }
+    }
+}
+
+/// One field, named after what the value is.
+impl Field for Value {
+    fn write(&self, to: &mut Writer) {
+        let (name, value): (_, &dyn Field) = match self {
+            Value::Bool(flag) => ("flag", flag),
+            Value::Ulong(number) => ("number", number),
+            Value::Bytes(bytes) => ("bytes", bytes),
+            Value::Secret(secret) => ("secret", secret),
+            Value::Date(date) => ("date", date),
+            Value::Mechanisms(numbers) => ("mechanisms", numbers),
+            // The command neither sets templates nor shows them.
+            Value::Template(_) => ("template", &()),
+        };
+        to.fields(&[(name, value)]);
+    }
+
+    fn read(from: &mut Reader<'_>) -> Read<Self> {
+        Ok(match from.only_field()? {
+            "flag" => Value::Bool(Field::read(from)?),
+            "number" => Value::Ulong(Field::read(from)?),
+            "bytes" => Value::Bytes(Field::read(from)?),
+            "secret" => Value::Secret(Field::read(from)?),
+            "date" => Value::Date(Field::read(from)?),
+            "mechanisms" => Value::Mechanisms(Field::read(from)?),
+            "template" => <()>::read(from).map(|()| Value::Template(Vec::new()))?,
+            other => return Err(Fault::Unknown(other.to_owned())),
+        })
+    }
+}
+
+impl Field for &'static Mechanism {
+    fn write(&self, to: &mut Writer) {
+        to.text(self.name);
+    }
+    fn read(from: &mut Reader<'_>) -> Read<Self> {
+        let name = from.text()?;
+        all().find(|row| row.name == name).ok_or_else(|| Fault::Unknown(name.to_owned()))
+    }
+}
+
+impl Field for Iv {
+    fn write(&self, to: &mut Writer) {
+        to.bytes(self);
+    }
+    fn read(from: &mut Reader<'_>) -> Read<Self> {
+        Ok(Iv::from(from.bytes()?))
+    }
+}
+
+impl Field for Id {
+    fn write(&self, to: &mut Writer) {
+        self.0.write(to);
+    }
+    fn read(from: &mut Reader<'_>) -> Read<Self> {
+        Ok(Id(Field::read(from)?))
+    }
+}

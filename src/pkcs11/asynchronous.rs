@@ -1,0 +1,47 @@
+//! Asynchronous functions (PKCS#11 3.2 §5.21). Every call of this token is complete when it returns, and
+//! C_OpenSession refuses CKF_ASYNC_SESSION. So no call is ever pending, and none has an id.
+
+use super::c_functions;
+use super::memory::string;
+use super::{trace, wanted};
+use cryptoki_sys::*;
+use strongroom_base::error::{Error, Result};
+use strongroom_token::session::Library;
+
+/// No function's name is longer.
+const LONGEST: usize = 64;
+
+/// Checks that the session exists and that a function is named.
+unsafe fn asked(library: &Library, session: CK_SESSION_HANDLE, function: *const CK_UTF8CHAR) -> Result<()> {
+    // Read in any case, so that a service gets it.
+    // SAFETY: NULL or a C string.
+    let name = unsafe { string(function, LONGEST) };
+    library.session_info(session)?;
+    let name = name?.ok_or(Error::ArgumentsBad)?;
+    trace::note(function, || format!("{name:?}"));
+    Ok(())
+}
+
+c_functions! {
+    fn C_AsyncComplete(hSession: CK_SESSION_HANDLE, pFunctionName: *mut CK_UTF8CHAR, _pResult: *mut CK_ASYNC_DATA) |library| {
+        asked(library, hSession, pFunctionName)?;
+        Err(Error::OperationNotInitialized)
+    }
+
+    fn C_AsyncGetID(hSession: CK_SESSION_HANDLE, pFunctionName: *mut CK_UTF8CHAR, pulID: *mut CK_ULONG) |library| {
+        asked(library, hSession, pFunctionName)?;
+        wanted(pulID)?;
+        Err(Error::OperationNotInitialized)
+    }
+
+    fn C_AsyncJoin(
+        hSession: CK_SESSION_HANDLE,
+        pFunctionName: *mut CK_UTF8CHAR,
+        _ulID: CK_ULONG,
+        _pData: *mut CK_BYTE,
+        _ulData: CK_ULONG,
+    ) |library| {
+        asked(library, hSession, pFunctionName)?;
+        Err(Error::SavedStateInvalid)
+    }
+}

@@ -1,0 +1,58 @@
+//! Registers the library's fork handlers with the system, once for the process.
+
+use super::answer;
+use std::sync::Once;
+use strongroom_base::descriptors::Descriptor;
+use strongroom_token::session::Library;
+
+/// Runs a fork handler. If it panics, the fork goes on without it: a panic that left the handler would end the
+/// program.
+fn run(name: &str, handler: fn()) {
+    answer(name, || {
+        handler();
+        Ok(())
+    });
+}
+
+extern "C" fn prepare() {
+    run("before fork", super::remote::before_fork);
+    run("before fork", Library::before_fork);
+}
+
+extern "C" fn parent() {
+    run("after fork in the parent", Library::after_fork_in_parent);
+    run("after fork in the parent", super::remote::after_fork);
+}
+
+extern "C" fn child() {
+    super::remote::forked();
+    run("after fork in the child", || Library::after_fork_in_child().iter().for_each(close));
+    run("after fork in the child", super::remote::after_fork);
+}
+
+/// Closes a descriptor that the child inherited from the parent's background thread. The parent's copy stays open.
+fn close(inherited: &Descriptor) {
+    let mut found = std::mem::MaybeUninit::<libc::stat>::uninit();
+    // SAFETY: fstat takes a number and room for its result, which is read only if it was written.
+    unsafe {
+        if libc::fstat(inherited.number, found.as_mut_ptr()) != 0 {
+            return;
+        }
+        let found = found.assume_init();
+        // If the program has reused the number for another file, that file stays open.
+        if (found.st_dev, found.st_ino) == (inherited.device, inherited.inode) {
+            libc::close(inherited.number);
+        }
+    }
+}
+
+pub fn register() {
+    static ONCE: Once = Once::new();
+    ONCE.call_once(|| {
+        // SAFETY: the handlers are functions of this library, which stays in memory for good.
+        let code = unsafe { libc::pthread_atfork(Some(prepare), Some(parent), Some(child)) };
+        if code != 0 {
+            log::error!("pthread_atfork: {code}; a forked child cannot use the token");
+        }
+    });
+}

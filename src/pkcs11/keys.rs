@@ -1,0 +1,205 @@
+//! Key management (PKCS#11 3.2 §5.18).
+
+use super::attributes::{Use, template};
+use super::memory::{bytes, with_output, write};
+use super::params::{
+    expect_iv, give_derived, give_handles, give_iv, give_nonce, give_wrapped, mechanism, message_mechanism,
+    wrapping,
+};
+use super::{c_functions, wanted};
+use cryptoki_sys::*;
+use std::ptr::null;
+use strongroom_model::mechanism::Shape;
+use strongroom_token::session::{KeyToWrap, NewKey};
+
+c_functions! {
+    fn C_GenerateKey(
+        hSession: CK_SESSION_HANDLE,
+        pMechanism: *mut CK_MECHANISM,
+        pTemplate: *mut CK_ATTRIBUTE,
+        ulCount: CK_ULONG,
+        phKey: *mut CK_OBJECT_HANDLE,
+    ) |library| {
+        let phKey = wanted(phKey)?;
+        let (row, params) = mechanism(pMechanism)?;
+        let template = template(pTemplate, ulCount, Use::Make)?;
+        write(phKey, library.generate_key(hSession, row, params, template)?)
+    }
+
+    fn C_GenerateKeyPair(
+        hSession: CK_SESSION_HANDLE,
+        pMechanism: *mut CK_MECHANISM,
+        pPublicTemplate: *mut CK_ATTRIBUTE,
+        ulPublicCount: CK_ULONG,
+        pPrivateTemplate: *mut CK_ATTRIBUTE,
+        ulPrivateCount: CK_ULONG,
+        phPublicKey: *mut CK_OBJECT_HANDLE,
+        phPrivateKey: *mut CK_OBJECT_HANDLE,
+    ) |library| {
+        let (phPublicKey, phPrivateKey) = (wanted(phPublicKey)?, wanted(phPrivateKey)?);
+        let (row, params) = mechanism(pMechanism)?;
+        let public = template(pPublicTemplate, ulPublicCount, Use::Make)?;
+        let private = template(pPrivateTemplate, ulPrivateCount, Use::Make)?;
+        let (public, private) = library.generate_key_pair(hSession, row, params, public, private)?;
+        write(phPublicKey, public)?;
+        write(phPrivateKey, private)
+    }
+
+    fn C_WrapKey(
+        hSession: CK_SESSION_HANDLE,
+        pMechanism: *mut CK_MECHANISM,
+        hWrappingKey: CK_OBJECT_HANDLE,
+        hKey: CK_OBJECT_HANDLE,
+        pWrappedKey: *mut CK_BYTE,
+        pulWrappedKeyLen: *mut CK_ULONG,
+    ) |library| {
+        if let Some((row, mut message, aad)) = wrapping(pMechanism, true)? {
+            let (wrapping, mut done) = (KeyToWrap { mechanism: row, by: hWrappingKey, key: hKey }, false);
+            with_output((null(), 0), pWrappedKey, pulWrappedKeyLen, |_, output| {
+                done = library.wrap_key_and_tag(hSession, wrapping, &mut message, &aad, output)?;
+                Ok(())
+            })?;
+            return if done { give_nonce(&message, pMechanism) } else { Ok(()) };
+        }
+        let (row, params) = mechanism(pMechanism)?;
+        expect_iv(pMechanism, &params)?;
+        let (wrapping, mut made) = (KeyToWrap { mechanism: row, by: hWrappingKey, key: hKey }, None);
+        with_output((null(), 0), pWrappedKey, pulWrappedKeyLen, |_, output| {
+            made = library.wrap_key(hSession, wrapping, params, output)?;
+            Ok(())
+        })?;
+        made.map_or(Ok(()), |iv| give_iv(pMechanism, &iv))
+    }
+
+    fn C_UnwrapKey(
+        hSession: CK_SESSION_HANDLE,
+        pMechanism: *mut CK_MECHANISM,
+        hUnwrappingKey: CK_OBJECT_HANDLE,
+        pWrappedKey: *mut CK_BYTE,
+        ulWrappedKeyLen: CK_ULONG,
+        pTemplate: *mut CK_ATTRIBUTE,
+        ulCount: CK_ULONG,
+        phKey: *mut CK_OBJECT_HANDLE,
+    ) |library| {
+        let phKey = wanted(phKey)?;
+        let (mechanism, params) = match wrapping(pMechanism, false)? {
+            Some((row, message, aad)) => (row, message.params(aad)?),
+            None => mechanism(pMechanism)?,
+        };
+        let wrapped = bytes(pWrappedKey, ulWrappedKeyLen)?;
+        let template = template(pTemplate, ulCount, Use::Make)?;
+        write(phKey, library.unwrap_key(hSession, NewKey { mechanism, params, template }, hUnwrappingKey, wrapped)?)
+    }
+
+    fn C_WrapKeyAuthenticated(
+        hSession: CK_SESSION_HANDLE,
+        pMechanism: *mut CK_MECHANISM,
+        hWrappingKey: CK_OBJECT_HANDLE,
+        hKey: CK_OBJECT_HANDLE,
+        pAssociatedData: *mut CK_BYTE,
+        ulAssociatedDataLen: CK_ULONG,
+        pWrappedKey: *mut CK_BYTE,
+        pulWrappedKeyLen: *mut CK_ULONG,
+    ) |library| {
+        let (row, mut message) = message_mechanism(pMechanism, true)?;
+        let (wrapping, mut done) = (KeyToWrap { mechanism: row, by: hWrappingKey, key: hKey }, false);
+        let associated = (pAssociatedData.cast_const(), ulAssociatedDataLen);
+        with_output(associated, pWrappedKey, pulWrappedKeyLen, |aad, output| {
+            done = library.wrap_key_authenticated(hSession, wrapping, &mut message, aad, output)?;
+            Ok(())
+        })?;
+        if done { give_wrapped(&message, pMechanism) } else { Ok(()) }
+    }
+
+    fn C_UnwrapKeyAuthenticated(
+        hSession: CK_SESSION_HANDLE,
+        pMechanism: *mut CK_MECHANISM,
+        hUnwrappingKey: CK_OBJECT_HANDLE,
+        pWrappedKey: *mut CK_BYTE,
+        ulWrappedKeyLen: CK_ULONG,
+        pTemplate: *mut CK_ATTRIBUTE,
+        ulAttributeCount: CK_ULONG,
+        pAssociatedData: *mut CK_BYTE,
+        ulAssociatedDataLen: CK_ULONG,
+        phKey: *mut CK_OBJECT_HANDLE,
+    ) |library| {
+        let phKey = wanted(phKey)?;
+        let (mechanism, message) = message_mechanism(pMechanism, false)?;
+        // The tag follows the key, as in the output of C_WrapKey.
+        let wrapped = [bytes(pWrappedKey, ulWrappedKeyLen)?, &message.tag].concat();
+        let params = message.params(bytes(pAssociatedData, ulAssociatedDataLen)?.to_vec())?;
+        let template = template(pTemplate, ulAttributeCount, Use::Make)?;
+        write(phKey, library.unwrap_key(hSession, NewKey { mechanism, params, template }, hUnwrappingKey, &wrapped)?)
+    }
+
+    fn C_EncapsulateKey(
+        hSession: CK_SESSION_HANDLE,
+        pMechanism: *mut CK_MECHANISM,
+        hPublicKey: CK_OBJECT_HANDLE,
+        pTemplate: *mut CK_ATTRIBUTE,
+        ulAttributeCount: CK_ULONG,
+        pCiphertext: *mut CK_BYTE,
+        pulCiphertextLen: *mut CK_ULONG,
+        phKey: *mut CK_OBJECT_HANDLE,
+    ) |library| {
+        if !pCiphertext.is_null() {
+            wanted(phKey)?;
+        }
+        let (mechanism, params) = mechanism(pMechanism)?;
+        let template = template(pTemplate, ulAttributeCount, Use::Make)?;
+        let (new, mut key) = (NewKey { mechanism, params, template }, None);
+        with_output((null(), 0), pCiphertext, pulCiphertextLen, |_, output| {
+            key = library.encapsulate_key(hSession, new, hPublicKey, output)?;
+            Ok(())
+        })?;
+        key.map_or(Ok(()), |key| write(phKey, key))
+    }
+
+    fn C_DecapsulateKey(
+        hSession: CK_SESSION_HANDLE,
+        pMechanism: *mut CK_MECHANISM,
+        hPrivateKey: CK_OBJECT_HANDLE,
+        pTemplate: *mut CK_ATTRIBUTE,
+        ulAttributeCount: CK_ULONG,
+        pCiphertext: *mut CK_BYTE,
+        ulCiphertextLen: CK_ULONG,
+        phKey: *mut CK_OBJECT_HANDLE,
+    ) |library| {
+        let phKey = wanted(phKey)?;
+        let (mechanism, params) = mechanism(pMechanism)?;
+        let ciphertext = bytes(pCiphertext, ulCiphertextLen)?;
+        let template = template(pTemplate, ulAttributeCount, Use::Make)?;
+        write(phKey, library.decapsulate_key(hSession, NewKey { mechanism, params, template }, hPrivateKey, ciphertext)?)
+    }
+
+    fn C_DeriveKey(
+        hSession: CK_SESSION_HANDLE,
+        pMechanism: *mut CK_MECHANISM,
+        hBaseKey: CK_OBJECT_HANDLE,
+        pTemplate: *mut CK_ATTRIBUTE,
+        ulCount: CK_ULONG,
+        phKey: *mut CK_OBJECT_HANDLE,
+    ) |library| {
+        let (mechanism, params) = mechanism(pMechanism)?;
+        // For TLS 1.2's key block, the handles go into the mechanism's parameter.
+        let one = !matches!(mechanism.params, Shape::TlsKeys | Shape::TlsSafeKeys);
+        let phKey = if one { wanted(phKey)? } else { phKey };
+        let template = template(pTemplate, ulCount, Use::Make)?;
+        let (new, mut offending) = (NewKey { mechanism, params, template }, None);
+        match library.derive_key(hSession, new, hBaseKey, &mut offending) {
+            Ok(derived) => {
+                let handles = &derived.handles;
+                give_handles(pMechanism, |place| handles.get(place + 1).copied())?;
+                give_derived(pMechanism, &derived)?;
+                match handles.first() {
+                    Some(first) if one => write(phKey, *first as CK_OBJECT_HANDLE),
+                    _ => Ok(()),
+                }
+            }
+            Err(error) => {
+                give_handles(pMechanism, |place| (offending == Some(place)).then_some(0))?;
+                Err(error)
+            }
+        }
+    }
+}

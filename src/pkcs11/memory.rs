@@ -1,0 +1,302 @@
+//! Reading and writing the caller's memory: the only place that touches it.
+//!
+//! * NULL with a length of zero is empty. NULL with another length is `ArgumentsBad`.
+//! * A length beyond what an address space can hold is `ArgumentsBad`.
+//! * Nothing needs to be aligned.
+//! * Where a length is only written (a length query), its old value does not matter.
+//!
+//! Small values are copied. Bulk data is borrowed, and copied only if it overlaps the buffer for the result:
+//! copying 16 KiB in and out would cost a third of an AES-GCM call. The price: a program that changes its data during a call
+//! may get a result that fits neither version.
+
+use super::remote::{Access, at, expect, expect_count, is_answering, is_recording};
+use super::{trace, wanted};
+use cryptoki_sys::CK_ULONG;
+use strongroom_base::error::{Error, Result};
+use strongroom_crypto::Secret;
+use strongroom_crypto::guarded::heap;
+use strongroom_token::session::Output;
+
+/// Converts a C length; `ArgumentsBad` if no memory can be that long.
+fn length(length: CK_ULONG) -> Result<usize> {
+    usize::try_from(length).ok().filter(|length| *length <= isize::MAX as usize).ok_or(Error::ArgumentsBad)
+}
+
+/// Reads a value, aligned or not.
+///
+/// # Safety
+/// `pointer` is NULL or points to a `T`.
+pub unsafe fn read<T: Copy>(pointer: *const T) -> Result<T> {
+    if pointer.is_null() {
+        return Err(Error::ArgumentsBad);
+    }
+    let pointer = at(pointer, size_of::<T>(), Access::Read)?;
+    // SAFETY: not NULL, so it points to a `T`; no alignment is asked for.
+    Ok(unsafe { pointer.read_unaligned() })
+}
+
+/// As [`read`], for pointers that may be a mere number: the kernel reads the value, and reports if no memory is
+/// there.
+///
+/// # Safety
+/// Where the system forbids that kernel call, as for [`read`].
+pub unsafe fn read_if_mapped<T: Copy>(pointer: *const T) -> Result<T> {
+    /// No system maps anything below (`vm.mmap_min_addr`).
+    const LOWEST_ADDRESS: usize = 4096;
+    if pointer.addr() < LOWEST_ADDRESS {
+        return Err(Error::ArgumentsBad);
+    }
+    if is_answering() {
+        // SAFETY: passed on: this is a copy, or `ArgumentsBad`.
+        return unsafe { read(pointer) };
+    }
+    let mut value = std::mem::MaybeUninit::<T>::uninit();
+    let ours = libc::iovec { iov_base: value.as_mut_ptr().cast(), iov_len: size_of::<T>() };
+    let theirs = libc::iovec { iov_base: pointer.cast_mut().cast(), iov_len: size_of::<T>() };
+    // SAFETY: writes at most a `T` where there is room for one; reads nothing that is not mapped.
+    let count = unsafe { libc::process_vm_readv(libc::getpid(), &ours, 1, &theirs, 1, 0) };
+    if usize::try_from(count) == Ok(size_of::<T>()) {
+        at(pointer, size_of::<T>(), Access::Read)?;
+        // SAFETY: written as a whole.
+        return Ok(unsafe { value.assume_init() });
+    }
+    let refused = std::io::Error::last_os_error().raw_os_error();
+    if count >= 0 || refused == Some(libc::EFAULT) {
+        return Err(Error::ArgumentsBad);
+    }
+    // SAFETY: passed on. Some containers forbid process_vm_readv.
+    unsafe { read(pointer) }
+}
+
+/// Writes a value, aligned or not.
+///
+/// # Safety
+/// `pointer` is NULL or points to room for a `T`.
+pub unsafe fn write<T>(pointer: *mut T, value: T) -> Result<()> {
+    let pointer = at(wanted(pointer)?, size_of::<T>(), Access::Write)?;
+    // SAFETY: not NULL, so there is room for a `T`; no alignment is asked for.
+    unsafe { pointer.write_unaligned(value) };
+    Ok(())
+}
+
+/// Borrows the caller's bytes: for calls that write nothing back while they read.
+///
+/// # Safety
+/// `pointer` is NULL or points to `count` bytes that do not change during the call.
+pub unsafe fn bytes<'a>(pointer: *const u8, count: CK_ULONG) -> Result<&'a [u8]> {
+    let count = length(count)?;
+    if count == 0 {
+        return Ok(&[]);
+    }
+    if pointer.is_null() {
+        return Err(Error::ArgumentsBad);
+    }
+    let pointer = at(pointer, count, Access::Read)?;
+    // SAFETY: not NULL, so there are `count` bytes; bytes need no alignment.
+    Ok(unsafe { std::slice::from_raw_parts(pointer, count) })
+}
+
+/// Copies a PIN into guarded memory. `ArgumentsBad` for NULL, and for more than 8192 bytes, which no PIN has.
+///
+/// # Safety
+/// As for [`bytes`].
+pub unsafe fn secret(pointer: *const u8, count: CK_ULONG) -> Result<Secret> {
+    const LONGEST: CK_ULONG = 8192;
+    if pointer.is_null() || count > LONGEST {
+        return Err(Error::ArgumentsBad);
+    }
+    // SAFETY: passed on.
+    unsafe { bytes(pointer, count) }.map(Secret::from)
+}
+
+/// A user's name; `None` if its length is 0. A name that is not UTF-8 belongs to nobody, so it is `PinIncorrect`.
+///
+/// # Safety
+/// As for [`bytes`].
+pub unsafe fn user_name(pointer: *const u8, count: CK_ULONG) -> Result<Option<String>> {
+    const LONGEST: CK_ULONG = 4096;
+    if count == 0 {
+        return Ok(None);
+    }
+    if count > LONGEST {
+        return Err(Error::ArgumentsBad);
+    }
+    // SAFETY: passed on.
+    let name = unsafe { bytes(pointer, count)? };
+    trace::note(pointer, || format!("{:?}", String::from_utf8_lossy(name)));
+    std::str::from_utf8(name).map(|name| Some(name.to_owned())).map_err(|_| Error::PinIncorrect)
+}
+
+/// Runs `work` and writes its result and the result's length, by the convention of PKCS#11 3.2 §5.2. If `buffer` is
+/// NULL, the call is a length query, and the old value of the length does not matter. If the buffer is too small,
+/// the caller gets the length needed. `work` also receives the input: borrowed, or copied if it overlaps the
+/// buffer.
+///
+/// # Safety
+/// `input` and `buffer` are NULL or point to as many bytes as their lengths say.
+pub unsafe fn with_output(
+    (input, input_length): (*const u8, CK_ULONG),
+    buffer: *mut u8,
+    buffer_length: *mut CK_ULONG,
+    work: impl FnOnce(&[u8], &mut Output<'_>) -> Result<()>,
+) -> Result<()> {
+    // SAFETY: the caller's promises, passed on; the mutable slice overlaps nothing that is read
+    // through another one, because overlapping input is copied first.
+    unsafe {
+        let said = read(buffer_length)?;
+        // In a length query this value means nothing.
+        trace::note(buffer_length, || if buffer.is_null() { "*".into() } else { said.to_string() });
+        let room = if buffer.is_null() { 0 } else { length(said)? };
+        expect_count(buffer_length, buffer, said, 1);
+        let data = bytes(input, input_length)?;
+        let place = if room == 0 { buffer } else { at(buffer, room, Access::Room)? };
+        let copy;
+        let data = if overlap(data, place, room) {
+            heap::room_for(data.len())?;
+            copy = Secret::from(data);
+            &copy
+        } else {
+            data
+        };
+        let given = if buffer.is_null() { None } else { Some(std::slice::from_raw_parts_mut(place, room)) };
+        let mut output = Output { buffer: given, length: 0 };
+        let result = work(data, &mut output);
+        if matches!(result, Ok(()) | Err(Error::BufferTooSmall)) {
+            write(buffer_length, output.length as CK_ULONG)?;
+        }
+        if result.is_ok() && !buffer.is_null() && output.length > 0 {
+            at(buffer, output.length, Access::Write)?;
+        }
+        result
+    }
+}
+
+fn overlap(data: &[u8], buffer: *const u8, room: usize) -> bool {
+    let (data_start, start) = (data.as_ptr() as usize, buffer as usize);
+    !buffer.is_null()
+        && !data.is_empty()
+        && data_start < start.saturating_add(room)
+        && start < data_start.saturating_add(data.len())
+}
+
+/// The caller's room for `count` bytes, to write into.
+///
+/// # Safety
+/// `pointer` is NULL or points to `count` bytes of room.
+pub unsafe fn room<'a>(pointer: *mut u8, count: CK_ULONG) -> Result<&'a mut [u8]> {
+    let count = length(count)?;
+    if count == 0 {
+        return Ok(&mut []);
+    }
+    let pointer = at(wanted(pointer)?, count, Access::Write)?;
+    // SAFETY: not NULL, so there is room for `count` bytes.
+    Ok(unsafe { std::slice::from_raw_parts_mut(pointer, count) })
+}
+
+/// Writes a list and its count, by the same convention as [`with_output`]. The list is written at once, so it is one
+/// piece of a service's response: released clients accept at most 10,000 pieces.
+///
+/// # Safety
+/// `list` is NULL or has room for as many items as `count` says.
+pub unsafe fn write_list<T: Copy>(list: *mut T, count: *mut CK_ULONG, items: &[T]) -> Result<()> {
+    // SAFETY: the caller's promises; no more is written than the room that the caller gave.
+    unsafe {
+        let room = read(count)?;
+        write(count, items.len() as CK_ULONG)?;
+        if list.is_null() {
+            return Ok(());
+        }
+        if room < items.len() as CK_ULONG {
+            return Err(Error::BufferTooSmall);
+        }
+        if !items.is_empty() {
+            let list = at(list, size_of_val(items), Access::Write)?;
+            // As bytes, because the list need not be aligned.
+            std::ptr::copy_nonoverlapping(items.as_ptr().cast::<u8>(), list.cast(), size_of_val(items));
+        }
+        Ok(())
+    }
+}
+
+/// Announces what [`write_list`] may write.
+///
+/// # Safety
+/// As for [`write_list`].
+pub unsafe fn expect_list<T>(list: *const T, count: *const CK_ULONG) -> Result<()> {
+    if is_recording() && !list.is_null() {
+        // SAFETY: passed on.
+        let room = unsafe { read(count)? };
+        expect(list, length(room)?.saturating_mul(size_of::<T>()));
+        expect_count(count, list, room, size_of::<T>());
+    }
+    Ok(())
+}
+
+/// A C string of at most `most` bytes; `None` for NULL, for a longer string, or if it is not UTF-8. Some programs
+/// leave a number in place of the pointer: `ArgumentsBad` if no memory is there.
+///
+/// # Safety
+/// `pointer` is NULL or points to a string that ends in a zero byte. Where the system lets the kernel check the
+/// memory, it may also be a mere number.
+pub unsafe fn string(pointer: *const u8, most: usize) -> Result<Option<String>> {
+    const SMALLEST_PAGE: usize = 4096;
+    if pointer.is_null() {
+        return Ok(None);
+    }
+    let mut text = Vec::new();
+    while text.len() < most {
+        let place = pointer.wrapping_add(text.len());
+        if text.is_empty() || place.addr().is_multiple_of(SMALLEST_PAGE) {
+            // SAFETY: passed on.
+            unsafe { read_if_mapped(place)? };
+        }
+        // SAFETY: on a page that was just read, or part of the string.
+        let byte = unsafe { read(place)? };
+        if byte == 0 {
+            return Ok(String::from_utf8(text).ok());
+        }
+        text.push(byte);
+    }
+    Ok(None)
+}
+
+/// The text in a field of `width` bytes. A zero byte ends it, and nothing behind that byte is read.
+///
+/// # Safety
+/// `pointer` is NULL or points to `width` bytes, or to fewer that end in a zero byte.
+pub unsafe fn field(pointer: *const u8, width: usize) -> Result<Vec<u8>> {
+    let pointer = wanted(pointer.cast_mut())?;
+    // SAFETY: a byte is read only if none of those before it was zero.
+    let bytes = (0..width).map(|place| unsafe { read(pointer.wrapping_add(place).cast_const()) });
+    bytes.take_while(|byte| *byte != Ok(0)).collect()
+}
+
+/// Text in a field of fixed width: padded with blanks, or cut without splitting a character.
+pub fn padded<const N: usize>(text: &str) -> [u8; N] {
+    let mut field = [b' '; N];
+    let end = (0..=text.len().min(N)).rev().find(|end| text.is_char_boundary(*end)).unwrap_or(0);
+    field[..end].copy_from_slice(&text.as_bytes()[..end]);
+    field
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn overlap_is_seen_and_neighbours_are_not() {
+        let memory = [0u8; 10];
+        let base = memory.as_ptr();
+        assert!(overlap(&memory[..5], base, 5));
+        assert!(overlap(&memory[4..], base, 5));
+        assert!(!overlap(&memory[5..], base, 5));
+        assert!(!overlap(&[], base, 5));
+    }
+
+    #[test]
+    fn fields_are_cut_at_characters() {
+        assert_eq!(&padded::<4>("ab"), b"ab  ");
+        assert_eq!(&padded::<4>("abcdef"), b"abcd");
+        assert_eq!(&padded::<4>("abc\u{e9}"), b"abc ");
+    }
+}

@@ -1,0 +1,264 @@
+//! Encrypt, decrypt, digest, sign and verify, also with recovery and two at once (PKCS#11 3.2 §5.8 to §5.17). The
+//! functions are thin: `session` has the one life cycle behind them.
+
+use super::c_functions;
+use super::memory::{bytes, with_output};
+use super::params::{expect_iv, give_iv, mechanism_into};
+use cryptoki_sys::*;
+use std::ptr::null;
+use strongroom_base::error::{Error, Result};
+use strongroom_model::Purpose;
+use strongroom_model::mechanism::Params;
+use strongroom_token::session::{Library, Output};
+
+/// C_…Init. A NULL mechanism ends the running operation (since PKCS#11 3.0).
+pub(super) unsafe fn start(
+    library: &Library,
+    session: CK_SESSION_HANDLE,
+    purpose: Purpose,
+    given: *const CK_MECHANISM,
+    key: Option<CK_OBJECT_HANDLE>,
+) -> Result<()> {
+    if given.is_null() {
+        return library.stop(session, purpose);
+    }
+    let mut params = Params::None;
+    // SAFETY: the caller's mechanism.
+    let row = unsafe { mechanism_into(&mut params, given)? };
+    let made = match key {
+        Some(_) if purpose == Purpose::Encrypt => {
+            // SAFETY: the caller's mechanism.
+            unsafe { expect_iv(given, &params)? };
+            library.make_iv(session, &mut params)?
+        }
+        _ => None,
+    };
+    library.start(session, purpose, row, &mut params, key)?;
+    // SAFETY: the caller's mechanism, whose IV has as many bytes.
+    made.map_or(Ok(()), |iv| unsafe { give_iv(given, &iv) })
+}
+
+/// Digests and signatures take parts in and return nothing for them.
+fn absorb(library: &Library, session: CK_SESSION_HANDLE, purpose: Purpose, part: &[u8]) -> Result<()> {
+    library.update(session, purpose, part, &mut Output { buffer: None, length: 0 })
+}
+
+/// Runs a step of operations. An invalid pointer ends them, as every error but a short buffer does. This happens
+/// here, because such a call never reaches the step itself.
+fn step(
+    library: &Library,
+    session: CK_SESSION_HANDLE,
+    purposes: &[Purpose],
+    work: impl FnOnce() -> Result<()>,
+) -> Result<()> {
+    work().inspect_err(|error| {
+        if *error == Error::ArgumentsBad {
+            for purpose in purposes {
+                // Fails for a session that is closed, which has no operations.
+                let _ = library.stop(session, *purpose);
+            }
+        }
+    })
+}
+
+/// Each macro below defines the C functions of one shape. A row gives a function's purpose and name.
+macro_rules! inits {
+    ($($purpose:ident $name:ident;)*) => {
+        c_functions! {$(
+            fn $name(hSession: CK_SESSION_HANDLE, pMechanism: *mut CK_MECHANISM, hKey: CK_OBJECT_HANDLE) |library| {
+                start(library, hSession, Purpose::$purpose, pMechanism, Some(hKey))
+            }
+        )*}
+    };
+}
+
+/// Functions that take bytes and return bytes: for the whole message, or for a part of it.
+macro_rules! transforms {
+    ($($purpose:ident $name:ident $call:ident;)*) => {
+        c_functions! {$(
+            fn $name(
+                hSession: CK_SESSION_HANDLE,
+                pData: *mut CK_BYTE,
+                ulDataLen: CK_ULONG,
+                pResult: *mut CK_BYTE,
+                pulResultLen: *mut CK_ULONG,
+            ) |library| {
+                step(library, hSession, &[Purpose::$purpose], || {
+                    with_output((pData, ulDataLen), pResult, pulResultLen, |data, output| {
+                        library.$call(hSession, Purpose::$purpose, data, output)
+                    })
+                })
+            }
+        )*}
+    };
+}
+
+macro_rules! absorbers {
+    ($($purpose:ident $name:ident;)*) => {
+        c_functions! {$(
+            fn $name(hSession: CK_SESSION_HANDLE, pPart: *mut CK_BYTE, ulPartLen: CK_ULONG) |library| {
+                step(library, hSession, &[Purpose::$purpose], || {
+                    absorb(library, hSession, Purpose::$purpose, bytes(pPart, ulPartLen)?)
+                })
+            }
+        )*}
+    };
+}
+
+macro_rules! finals {
+    ($($purpose:ident $name:ident;)*) => {
+        c_functions! {$(
+            fn $name(hSession: CK_SESSION_HANDLE, pResult: *mut CK_BYTE, pulResultLen: *mut CK_ULONG) |library| {
+                step(library, hSession, &[Purpose::$purpose], || {
+                    with_output((null(), 0), pResult, pulResultLen, |_, output| {
+                        library.finish(hSession, Purpose::$purpose, output)
+                    })
+                })
+            }
+        )*}
+    };
+}
+
+inits! {
+    Encrypt C_EncryptInit;
+    Decrypt C_DecryptInit;
+    Sign C_SignInit;
+    SignRecover C_SignRecoverInit;
+    Verify C_VerifyInit;
+    VerifyRecover C_VerifyRecoverInit;
+}
+
+transforms! {
+    Encrypt C_Encrypt one_shot;
+    Encrypt C_EncryptUpdate update;
+    Decrypt C_Decrypt one_shot;
+    Decrypt C_DecryptUpdate update;
+    Digest C_Digest one_shot;
+    Sign C_Sign one_shot;
+    SignRecover C_SignRecover one_shot;
+}
+
+absorbers! {
+    Digest C_DigestUpdate;
+    Sign C_SignUpdate;
+}
+
+/// Functions for a cipher and a second operation that takes in the plaintext.
+macro_rules! duals {
+    ($($cipher:ident $beside:ident $name:ident;)*) => {
+        c_functions! {$(
+            fn $name(
+                hSession: CK_SESSION_HANDLE,
+                pPart: *mut CK_BYTE,
+                ulPartLen: CK_ULONG,
+                pResult: *mut CK_BYTE,
+                pulResultLen: *mut CK_ULONG,
+            ) |library| {
+                step(library, hSession, &[Purpose::$cipher, Purpose::$beside], || {
+                    with_output((pPart, ulPartLen), pResult, pulResultLen, |part, output| {
+                        library.update_both(hSession, Purpose::$cipher, Purpose::$beside, part, output)
+                    })
+                })
+            }
+        )*}
+    };
+}
+
+duals! {
+    Encrypt Digest C_DigestEncryptUpdate;
+    Decrypt Digest C_DecryptDigestUpdate;
+    Encrypt Sign C_SignEncryptUpdate;
+    Decrypt Verify C_DecryptVerifyUpdate;
+}
+
+finals! {
+    Encrypt C_EncryptFinal;
+    Decrypt C_DecryptFinal;
+    Digest C_DigestFinal;
+    Sign C_SignFinal;
+}
+
+c_functions! {
+    fn C_DigestInit(hSession: CK_SESSION_HANDLE, pMechanism: *mut CK_MECHANISM) |library| {
+        start(library, hSession, Purpose::Digest, pMechanism, None)
+    }
+
+    fn C_DigestKey(hSession: CK_SESSION_HANDLE, hKey: CK_OBJECT_HANDLE) |library| {
+        library.digest_key(hSession, hKey)
+    }
+
+    fn C_Verify(
+        hSession: CK_SESSION_HANDLE,
+        pData: *mut CK_BYTE,
+        ulDataLen: CK_ULONG,
+        pSignature: *mut CK_BYTE,
+        ulSignatureLen: CK_ULONG,
+    ) |library| {
+        step(library, hSession, &[Purpose::Verify], || {
+            library.verify(hSession, bytes(pData, ulDataLen)?, bytes(pSignature, ulSignatureLen)?)
+        })
+    }
+
+    fn C_VerifyUpdate(hSession: CK_SESSION_HANDLE, pPart: *mut CK_BYTE, ulPartLen: CK_ULONG) |library| {
+        step(library, hSession, &[Purpose::Verify], || {
+            library.verify_update(hSession, Purpose::Verify, bytes(pPart, ulPartLen)?)
+        })
+    }
+
+    fn C_VerifySignatureInit(
+        hSession: CK_SESSION_HANDLE,
+        pMechanism: *mut CK_MECHANISM,
+        hKey: CK_OBJECT_HANDLE,
+        pSignature: *mut CK_BYTE,
+        ulSignatureLen: CK_ULONG,
+    ) |library| {
+        if pMechanism.is_null() {
+            return library.stop(hSession, Purpose::VerifySignature);
+        }
+        if pSignature.is_null() {
+            return Err(Error::ArgumentsBad);
+        }
+        let mut params = Params::None;
+        let row = mechanism_into(&mut params, pMechanism)?;
+        library.start_signature(hSession, row, &mut params, hKey, bytes(pSignature, ulSignatureLen)?)
+    }
+
+    fn C_VerifySignature(hSession: CK_SESSION_HANDLE, pData: *mut CK_BYTE, ulDataLen: CK_ULONG) |library| {
+        step(library, hSession, &[Purpose::VerifySignature], || {
+            library.verify_signature(hSession, bytes(pData, ulDataLen)?)
+        })
+    }
+
+    fn C_VerifySignatureUpdate(hSession: CK_SESSION_HANDLE, pPart: *mut CK_BYTE, ulPartLen: CK_ULONG) |library| {
+        step(library, hSession, &[Purpose::VerifySignature], || {
+            library.verify_update(hSession, Purpose::VerifySignature, bytes(pPart, ulPartLen)?)
+        })
+    }
+
+    fn C_VerifySignatureFinal(hSession: CK_SESSION_HANDLE) |library| {
+        library.verify_signature_final(hSession)
+    }
+
+    fn C_VerifyFinal(hSession: CK_SESSION_HANDLE, pSignature: *mut CK_BYTE, ulSignatureLen: CK_ULONG) |library| {
+        step(library, hSession, &[Purpose::Verify], || {
+            if pSignature.is_null() {
+                return Err(Error::ArgumentsBad);
+            }
+            library.verify_final(hSession, bytes(pSignature, ulSignatureLen)?)
+        })
+    }
+
+    fn C_VerifyRecover(
+        hSession: CK_SESSION_HANDLE,
+        pSignature: *mut CK_BYTE,
+        ulSignatureLen: CK_ULONG,
+        pData: *mut CK_BYTE,
+        pulDataLen: *mut CK_ULONG,
+    ) |library| {
+        step(library, hSession, &[Purpose::VerifyRecover], || {
+            with_output((pSignature, ulSignatureLen), pData, pulDataLen, |signature, output| {
+                library.one_shot(hSession, Purpose::VerifyRecover, signature, output)
+            })
+        })
+    }
+}

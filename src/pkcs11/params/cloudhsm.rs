@@ -1,0 +1,77 @@
+//! The parameter of AWS CloudHSM's SP 800-108 mechanism, as in its cloudhsm_pkcs11_vendor_defs.h. Its structures
+//! and numbers have the same names as the standard's, but differ from them.
+
+use super::kdf::{list, number, of_segments};
+use super::{inner, prf, structure};
+use cryptoki_sys::*;
+use strongroom_base::error::{Error, Result};
+use strongroom_model::mechanism::Params;
+use strongroom_model::mechanism::params::{Input, Kdf, KdfField};
+
+/// CK_SP800_108_KDF_PARAMS.
+#[repr(C)]
+#[derive(Clone, Copy)]
+pub struct KdfParams {
+    prftype: CK_MECHANISM_TYPE,
+    ulNumberOfDataParams: CK_ULONG,
+    pDataParams: *const CK_PRF_DATA_PARAM,
+}
+
+/// CK_SP800_108_DKM_LENGTH_FORMAT.
+#[repr(C)]
+#[derive(Clone, Copy)]
+struct LengthFormat {
+    dkmLengthMethod: CK_ULONG,
+    ulWidthInBits: CK_ULONG,
+}
+
+/// These fields come in the caller's order.
+const ITERATION_VARIABLE: CK_ULONG = 1;
+const DKM_LENGTH: CK_ULONG = 2;
+const BYTE_ARRAY: CK_ULONG = 3;
+/// These fields come in any order, each exactly once.
+const COUNTER_FORMAT: CK_ULONG = 4;
+const PRF_LABEL: CK_ULONG = 5;
+const PRF_CONTEXT: CK_ULONG = 6;
+const DKM_FORMAT: CK_ULONG = 7;
+
+pub unsafe fn kdf(given: KdfParams) -> Result<Params> {
+    // SAFETY: the caller's promises, passed on.
+    unsafe {
+        let listed = list(given.pDataParams, given.ulNumberOfDataParams)?;
+        let one = |kind| {
+            let found = listed.iter().find(|one| one.type_ == kind);
+            field(found.ok_or(Error::MechanismParamInvalid)?)
+        };
+        let fields = if listed.iter().all(|one| one.type_ < COUNTER_FORMAT) {
+            listed.iter().map(|one| field(one)).collect::<Result<_>>()?
+        } else if listed.len() == 4 {
+            // SP 800-108 §4: [i] || Label || 0x00 || Context || [L].
+            let zero = KdfField::Data(Input::Bytes(vec![0]));
+            vec![one(COUNTER_FORMAT)?, one(PRF_LABEL)?, zero, one(PRF_CONTEXT)?, one(DKM_FORMAT)?]
+        } else {
+            return Err(Error::MechanismParamInvalid);
+        };
+        let (initial, more, lengths) = Default::default();
+        Ok(Params::Kdf(Kdf { prf: prf(given.prftype)?, fields, initial, more, lengths }))
+    }
+}
+
+unsafe fn field(given: &CK_PRF_DATA_PARAM) -> Result<KdfField> {
+    let (pointer, length) = (given.pValue.cast::<u8>().cast_const(), given.ulValueLen);
+    // SAFETY: the caller's promises, passed on; each structure is read whole and by value.
+    unsafe {
+        Ok(match given.type_ {
+            ITERATION_VARIABLE | COUNTER_FORMAT => {
+                KdfField::Iteration(Some(number(CK_FALSE, structure(pointer, length)?, 4)?))
+            }
+            DKM_LENGTH | DKM_FORMAT => {
+                let format: LengthFormat = structure(pointer, length)?;
+                let segments = of_segments(format.dkmLengthMethod)?;
+                KdfField::Length { format: number(CK_FALSE, format.ulWidthInBits, 8)?, segments }
+            }
+            BYTE_ARRAY | PRF_LABEL | PRF_CONTEXT => KdfField::Data(Input::Bytes(inner(pointer, length)?)),
+            _ => return Err(Error::MechanismParamInvalid),
+        })
+    }
+}

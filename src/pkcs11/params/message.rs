@@ -1,0 +1,254 @@
+//! The parameters of single messages. They point to a nonce and a tag in the caller's memory, which are read before
+//! the work and written after it.
+
+use super::{inner, short_nonce, small, structure};
+use crate::memory::{read, room};
+use crate::remote::{expect, expect_also};
+use crate::{describe, trace};
+use cryptoki_sys::*;
+use strongroom_base::error::{Error, Result};
+use strongroom_model::mechanism::{self, Mechanism, Message, MessageShape};
+
+/// Where the nonce and the tag are, and what the parameter says about them.
+struct Place {
+    nonce: *mut CK_BYTE,
+    nonce_length: CK_ULONG,
+    fixed_bits: CK_ULONG,
+    generator: CK_GENERATOR_FUNCTION,
+    tag: *mut CK_BYTE,
+    /// In bytes.
+    tag_length: usize,
+    data_length: CK_ULONG,
+}
+
+unsafe fn place(shape: MessageShape, pointer: *const u8, length: CK_ULONG) -> Result<Place> {
+    // SAFETY: the caller's promises, passed on; each structure is read whole and by value.
+    unsafe {
+        Ok(match shape {
+            MessageShape::Gcm => {
+                let given: CK_GCM_MESSAGE_PARAMS = structure(pointer, length)?;
+                if !given.ulTagBits.is_multiple_of(8) {
+                    return Err(Error::MechanismParamInvalid);
+                }
+                Place {
+                    nonce: given.pIv,
+                    nonce_length: given.ulIvLen,
+                    fixed_bits: given.ulIvFixedBits,
+                    generator: given.ivGenerator,
+                    tag: given.pTag,
+                    tag_length: small(given.ulTagBits)? / 8,
+                    data_length: 0,
+                }
+            }
+            MessageShape::Ccm => {
+                let given: CK_CCM_MESSAGE_PARAMS = structure(pointer, length)?;
+                Place {
+                    nonce: given.pNonce,
+                    nonce_length: given.ulNonceLen,
+                    fixed_bits: given.ulNonceFixedBits,
+                    generator: given.nonceGenerator,
+                    tag: given.pMAC,
+                    tag_length: small(given.ulMACLen)?,
+                    data_length: given.ulDataLen,
+                }
+            }
+            // The structure has no field for a generator, so the caller makes the nonce. Its length is in bits or
+            // in bytes.
+            MessageShape::ChaCha20Poly1305 => {
+                let given: CK_SALSA20_CHACHA20_POLY1305_MSG_PARAMS = structure(pointer, length)?;
+                short_nonce(given.pNonce, given.ulNonceLen)?;
+                Place {
+                    nonce: given.pNonce,
+                    nonce_length: 12,
+                    fixed_bits: 0,
+                    generator: CKG_NO_GENERATE,
+                    tag: given.pTag,
+                    tag_length: 16,
+                    data_length: 0,
+                }
+            }
+        })
+    }
+}
+
+/// Reads a message's parameter. `encrypts`: the token makes the tag, and the nonce if the parameter asks for it.
+///
+/// # Safety
+/// `pointer` is NULL or points to as many bytes as `length` says. The structure there points to as many bytes as
+/// its own lengths say.
+pub unsafe fn message(
+    shape: MessageShape,
+    pointer: *const u8,
+    length: CK_ULONG,
+    encrypts: bool,
+) -> Result<Message> {
+    const LONGEST_TAG: usize = 16;
+    // SAFETY: passed on.
+    unsafe {
+        let place = place(shape, pointer, length)?;
+        if place.nonce.is_null() || place.tag.is_null() || place.tag_length > LONGEST_TAG {
+            return Err(Error::MechanismParamInvalid);
+        }
+        small(place.nonce_length)?;
+        if encrypts {
+            expect(place.tag, place.tag_length);
+        }
+        let fixed_bits = if encrypts { made_bits(place.generator, place.fixed_bits)? } else { None };
+        if fixed_bits.is_some() {
+            expect_also(place.nonce, small(place.nonce_length)?);
+        }
+        let tag_length = place.tag_length as CK_ULONG;
+        Ok(Message {
+            shape,
+            nonce: inner(place.nonce, place.nonce_length)?,
+            fixed_bits,
+            tag: if encrypts { vec![0; place.tag_length] } else { inner(place.tag, tag_length)? },
+            data_length: usize::try_from(place.data_length).unwrap_or(usize::MAX),
+        })
+    }
+}
+
+/// The row of a CK_MECHANISM whose parameter describes a message, and that message. `MechanismInvalid` if the
+/// mechanism takes no messages.
+///
+/// # Safety
+/// `given` is NULL or points to a mechanism; its parameter is as [`message`] asks.
+pub unsafe fn message_mechanism(
+    given: *const CK_MECHANISM,
+    encrypts: bool,
+) -> Result<(&'static Mechanism, Message)> {
+    // SAFETY: passed on.
+    unsafe {
+        let place = given;
+        let given = read(place)?;
+        trace::note(place, || describe::mechanism_name(given.mechanism));
+        let row = mechanism::find(given.mechanism)?;
+        let shape = row.message.ok_or(Error::MechanismInvalid)?;
+        let message = message(shape, given.pParameter.cast(), given.ulParameterLen, encrypts)?;
+        Ok((row, message))
+    }
+}
+
+/// Reads CK_GCM_WRAP_PARAMS or CK_CCM_WRAP_PARAMS, by which callers of C_WrapKey and C_UnwrapKey say who makes the
+/// nonce. Returns the mechanism's row, the message that the key is, and the additional data. `None` if the
+/// mechanism takes no messages, or has another parameter.
+///
+/// # Safety
+/// `given` is NULL or points to a mechanism whose parameter is as long as it says.
+pub unsafe fn wrapping(
+    given: *const CK_MECHANISM,
+    wraps: bool,
+) -> Result<Option<(&'static Mechanism, Message, Vec<u8>)>> {
+    // SAFETY: passed on; each structure is read whole and by value.
+    unsafe {
+        let place = given;
+        let given = read(place)?;
+        let row = mechanism::find(given.mechanism)?;
+        let (pointer, length) = (given.pParameter.cast::<u8>().cast_const(), given.ulParameterLen);
+        let size = length as usize;
+        let (nonce_place, nonce, fixed, generator, aad, tag_bits, shape) = match row.message {
+            Some(shape @ MessageShape::Gcm) if size == size_of::<CK_GCM_WRAP_PARAMS>() => {
+                let given: CK_GCM_WRAP_PARAMS = structure(pointer, length)?;
+                let nonce = inner(given.pIv, given.ulIvLen)?;
+                let aad = inner(given.pAAD, given.ulAADLen)?;
+                (
+                    given.pIv,
+                    nonce,
+                    given.ulIvFixedBits,
+                    given.ivGenerator,
+                    aad,
+                    small(given.ulTagBits)?,
+                    shape,
+                )
+            }
+            Some(shape @ MessageShape::Ccm) if size == size_of::<CK_CCM_WRAP_PARAMS>() => {
+                let given: CK_CCM_WRAP_PARAMS = structure(pointer, length)?;
+                let nonce = inner(given.pNonce, given.ulNonceLen)?;
+                let aad = inner(given.pAAD, given.ulAADLen)?;
+                (
+                    given.pNonce,
+                    nonce,
+                    given.ulNonceFixedBits,
+                    given.nonceGenerator,
+                    aad,
+                    8 * small(given.ulMACLen)?,
+                    shape,
+                )
+            }
+            _ => return Ok(None),
+        };
+        trace::note(place, || describe::mechanism_name(row.id));
+        if tag_bits > 128 || !tag_bits.is_multiple_of(8) {
+            return Err(Error::MechanismParamInvalid);
+        }
+        let fixed_bits = if wraps { made_bits(generator, fixed)? } else { None };
+        if fixed_bits.is_some() {
+            expect_also(nonce_place, nonce.len());
+        }
+        // The length is that of the key, so the parameter does not give it.
+        let message = Message { shape, nonce, fixed_bits, tag: vec![0; tag_bits / 8], data_length: 0 };
+        Ok(Some((row, message, aad)))
+    }
+}
+
+/// Writes the nonce that the token made for [`wrapping`].
+///
+/// # Safety
+/// As for [`wrapping`].
+pub unsafe fn give_nonce(message: &Message, given: *const CK_MECHANISM) -> Result<()> {
+    // SAFETY: passed on; the nonce is as long as the caller said.
+    unsafe {
+        let pointer = read(given)?.pParameter.cast_const();
+        let place = match message.shape {
+            MessageShape::Ccm => read(pointer.cast::<CK_CCM_WRAP_PARAMS>())?.pNonce,
+            _ => read(pointer.cast::<CK_GCM_WRAP_PARAMS>())?.pIv,
+        };
+        room(place, message.nonce.len() as CK_ULONG)?.copy_from_slice(&message.nonce);
+    }
+    Ok(())
+}
+
+/// How many bits of the nonce are fixed, if the token makes the rest. The standard's counting generators start at
+/// zero with each C_MessageEncryptInit. That would repeat nonces under one key, so they are refused.
+fn made_bits(generator: CK_GENERATOR_FUNCTION, fixed: CK_ULONG) -> Result<Option<usize>> {
+    match generator {
+        CKG_NO_GENERATE => Ok(None),
+        CKG_GENERATE | CKG_GENERATE_RANDOM => small(fixed).map(Some),
+        _ => Err(Error::MechanismParamInvalid),
+    }
+}
+
+/// [`give_message`] for a mechanism that [`message_mechanism`] read.
+///
+/// # Safety
+/// As for [`message_mechanism`].
+pub unsafe fn give_wrapped(message: &Message, given: *const CK_MECHANISM) -> Result<()> {
+    // SAFETY: passed on.
+    unsafe {
+        let given = read(given)?;
+        give_message(message, given.pParameter.cast(), given.ulParameterLen, true)
+    }
+}
+
+/// Writes the nonce that an encryption made, and at its end (`ended`) the tag.
+///
+/// # Safety
+/// As for [`message`], with the parameter that was read there.
+pub unsafe fn give_message(
+    message: &Message,
+    pointer: *const u8,
+    length: CK_ULONG,
+    ended: bool,
+) -> Result<()> {
+    // SAFETY: passed on; the nonce and the tag are as long as the caller said.
+    unsafe {
+        let place = place(message.shape, pointer, length)?;
+        if message.fixed_bits.is_some() {
+            room(place.nonce, message.nonce.len() as CK_ULONG)?.copy_from_slice(&message.nonce);
+        }
+        if ended {
+            room(place.tag, message.tag.len() as CK_ULONG)?.copy_from_slice(&message.tag);
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,93 @@
+//! What a service answers. Somebody may have taken it over, so the answer is believed only as far as the function's results
+//! go: it writes where the function said that it will, and no number says that there is more than was written.
+
+use super::record::{Items, Region, Role};
+use cryptoki_sys::*;
+use std::ptr::{with_exposed_provenance, with_exposed_provenance_mut};
+use strongroom_base::error::{Error, Result};
+use strongroom_client::pkcs11::function::Function;
+use strongroom_client::pkcs11::response::Response;
+
+/// Writes a call's results to their places. `DataInvalid`, perhaps after some of them, for a response that is more than that.
+/// With other memory of its clients, such as a pointer in a structure, a service could read and alter whatever it likes.
+pub fn deliver(function: Function, response: &Response<'_>, regions: &[Region]) -> Result<()> {
+    for (address, bytes) in response.output() {
+        let end = address.checked_add(bytes.len() as u64).ok_or(Error::DataInvalid)?;
+        let holds = |region: &Region| {
+            region.address <= address && end <= region.address.saturating_add(region.length as u64)
+        };
+        if !regions.iter().any(|region| region.takes_results() && holds(region)) {
+            return Err(Error::DataInvalid);
+        }
+        // SAFETY: the caller gave this memory for results, and it is as long.
+        unsafe { std::ptr::copy(bytes.as_ptr(), with_exposed_provenance_mut(address as usize), bytes.len()) };
+    }
+    let is_true = |region: &Region| match region.role {
+        Role::Whole => response.code != CKR_OK || has(response, region.address, region.length as u64),
+        Role::Count(items) => !is_read(function, response.code) || counts(response, region.address, items),
+        _ => true,
+    };
+    if regions.iter().all(is_true) { Ok(()) } else { Err(Error::DataInvalid) }
+}
+
+/// Whether a response writes all of this memory. Services write it from its beginning on.
+fn has(response: &Response<'_>, start: u64, length: u64) -> bool {
+    let reached = response.output().fold(start, |reached, (address, bytes)| match address <= reached {
+        true => reached.max(address + bytes.len() as u64),
+        false => reached,
+    });
+    reached - start >= length
+}
+
+/// Whether programs read the results that come with this return value.
+fn is_read(function: Function, code: CK_RV) -> bool {
+    // The other attributes are valid (§5.7.5).
+    let partly = [CKR_ATTRIBUTE_SENSITIVE, CKR_ATTRIBUTE_TYPE_INVALID, CKR_BUFFER_TOO_SMALL];
+    code == CKR_OK || function == Function::C_GetAttributeValue && partly.contains(&code)
+}
+
+/// Whether the number that is now at `place` is true.
+fn counts(response: &Response<'_>, place: u64, items: Items) -> bool {
+    // SAFETY: the caller's place for a number, which the function reads, too.
+    let count = unsafe { with_exposed_provenance::<CK_ULONG>(place as usize).read_unaligned() };
+    if count == CK_UNAVAILABLE_INFORMATION && response.code != CKR_OK {
+        return true;
+    }
+    let length = (count as u64).checked_mul(items.size as u64);
+    count <= items.most && length.is_some_and(|length| has(response, items.address, length))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use strongroom_client::protocol::Writer;
+
+    /// The answer of a service that writes these bytes to this address.
+    fn answer(address: u64, bytes: &[u8]) -> Vec<u8> {
+        let mut answer = Writer::default();
+        answer.word(0);
+        answer.count(1);
+        answer.word(address);
+        answer.bytes(bytes);
+        answer.written().to_vec()
+    }
+
+    #[test]
+    fn a_service_writes_results_and_nothing_else() {
+        let (mut structure, mut result) = ([7_u8; 24], [7_u8; 8]);
+        let region = |place: &mut [u8], role| Region {
+            address: place.as_mut_ptr().expose_provenance() as u64,
+            length: place.len(),
+            role,
+        };
+        let regions = [region(&mut structure, Role::Read), region(&mut result, Role::Result)];
+        let (read, given) = (regions[0].address, regions[1].address);
+        let take = |answer: &[u8]| deliver(Function::C_Sign, &Response::parse(answer)?, &regions);
+        // A pointer in a structure that the function reads, and places beside the result.
+        for (address, length) in [(read, 24), (read + 8, 8), (given - 1, 1), (given, 9), (u64::MAX, 2)] {
+            assert_eq!(take(&answer(address, &vec![1; length])), Err(Error::DataInvalid));
+        }
+        assert_eq!(take(&answer(given + 2, &[1, 1])), Ok(()));
+        assert_eq!((structure, result), ([7; 24], [7, 7, 1, 1, 7, 7, 7, 7]));
+    }
+}

@@ -1,0 +1,88 @@
+//! Notices when any process of this host commits something for the other members. That process touches the lock file
+//! (`store::sync_lock::ring`), and inotify reports it, so writers need not know who watches. The outbox then has the
+//! changes. Where the kernel gives no inotify instance, the outbox is checked every second.
+
+use rustix::fs::inotify;
+use std::io::{ErrorKind, Result};
+use std::path::Path;
+use std::time::Duration;
+use strongroom_base::descriptors::Entry;
+use strongroom_token::store::sync_lock;
+use tokio::net::unix::pipe::Receiver;
+
+/// How often the outbox is checked without inotify.
+const LOOK: Duration = Duration::from_secs(1);
+
+/// `None`: the kernel gave no inotify instance.
+pub struct CommitWatch(Option<Watch>);
+
+/// Fields are dropped in this order: the entry must go before its descriptor.
+struct Watch {
+    _entry: Entry,
+    events: Receiver,
+}
+
+impl Watch {
+    fn new(path: &Path) -> Result<Watch> {
+        let events = inotify::init(inotify::CreateFlags::NONBLOCK | inotify::CreateFlags::CLOEXEC)?;
+        inotify::add_watch(&events, sync_lock::lock_of(path), inotify::WatchFlags::ATTRIB)?;
+        let _entry = Entry::of(&events)?;
+        // Not a pipe, but read in the same way.
+        Ok(Watch { _entry, events: Receiver::from_owned_fd_unchecked(events)? })
+    }
+}
+
+impl CommitWatch {
+    /// Watches for commits to the token file at `path`, which this process synchronises. Must be called inside a
+    /// runtime.
+    pub fn new(path: &Path) -> CommitWatch {
+        let watch = Watch::new(path).inspect_err(|error| {
+            log::warn!(
+                "cluster: no inotify ({error}): changes made here are looked for every second; raise \
+                 fs.inotify.max_user_instances or max_user_watches"
+            );
+        });
+        CommitWatch(watch.ok())
+    }
+
+    /// Returns when something was committed since the last call.
+    pub async fn committed(&self) {
+        let Some(Watch { events: watch, .. }) = &self.0 else { return tokio::time::sleep(LOOK).await };
+        let mut events = [0; 4096];
+        loop {
+            if watch.readable().await.is_err() {
+                return;
+            }
+            match watch.try_read(&mut events) {
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {}
+                _ => break,
+            }
+        }
+        // One return covers all commits until now, so their events are discarded.
+        while watch.try_read(&mut events).is_ok_and(|length| length > 0) {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::time::Duration;
+
+    #[test]
+    fn it_is_heard_once_and_nothing_else_is() {
+        let folder = tempfile::tempdir().unwrap();
+        let token = folder.path().join("token.db");
+        let _sync_lock = sync_lock::SyncLock::become_for(&token).unwrap().unwrap();
+        crate::on_this_thread(async {
+            let watch = CommitWatch::new(&token);
+            let heard = |patience| tokio::time::timeout(patience, watch.committed());
+            std::fs::write(&token, "anything").unwrap();
+            assert!(heard(Duration::from_millis(20)).await.is_err());
+            sync_lock::ring(&token);
+            sync_lock::ring(&token);
+            heard(Duration::from_secs(10)).await.unwrap();
+            assert!(heard(Duration::from_millis(20)).await.is_err());
+        })
+        .unwrap();
+    }
+}

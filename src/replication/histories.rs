@@ -1,0 +1,484 @@
+//! Tests whole tokens with random histories on three hosts. People make, change, share, transfer and destroy objects.
+//! They are locked, unlocked and given new passwords, and choose their own, which brings new keys. Officers come and
+//! go, which brings a new reset key. Records reach the other hosts in any order, late, twice or not at all.
+//!
+//! At the end, every host receives everything. Then all files hold the same bytes, destroyed objects are gone, all
+//! others open, and an officer can reset every password.
+//!
+//! Each history has a number, which is its seed. The environment variable `HISTORIES` says how many run.
+
+use super::engine::Seen;
+use super::hosts::{HOSTS, Hosts, OFFICER, PEOPLE, access, key, text};
+use super::this_host::ThisHost;
+use super::wire;
+use cryptoki_sys::*;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use strongroom_base::dice::Dice;
+use strongroom_base::error::{Error, Result};
+use strongroom_model::Id;
+use strongroom_model::config::ResetPolicy;
+use strongroom_model::object::Value;
+use strongroom_model::object::attribute::CKA_STRONGROOM_SUSPENDED;
+use strongroom_model::token::Role;
+use strongroom_token::audit::{Event, Note};
+use strongroom_token::cluster::reconciliation::leaves_something;
+use strongroom_token::store::merge::{Verdict, decide_unsent};
+use strongroom_token::store::{Kind, Position, ReadRecords, RecordRow};
+use strongroom_token::{Login, Token};
+
+/// The hosts, who is logged in there, and what was ever sent in a history.
+struct World<'a> {
+    tokens: &'a [Token],
+    hosts: Vec<ThisHost<'a>>,
+    /// Each login, with its password.
+    logins: BTreeMap<(usize, &'static str), (Arc<Login>, String)>,
+    /// All passwords that may be valid, the newest last.
+    passwords: BTreeMap<&'static str, Vec<String>>,
+    mail: Vec<(Vec<u8>, Vec<u8>)>,
+    /// What etcd would have under each id, and its place in `mail`.
+    there: BTreeMap<Id, (usize, RecordRow)>,
+    /// Objects of earlier histories. They still change, because their owners get new keys.
+    former: BTreeSet<Id>,
+    revision: i64,
+    dice: Dice,
+}
+
+impl<'a> World<'a> {
+    fn new(tokens: &'a [Token]) -> World<'a> {
+        let hosts = tokens.iter().map(|token| ThisHost::new(token, "here/").unwrap()).collect();
+        let passwords = PEOPLE.map(|name| (name, vec!["pw-0".to_owned()])).into_iter().collect();
+        World {
+            tokens,
+            hosts,
+            logins: BTreeMap::new(),
+            passwords,
+            mail: Vec::new(),
+            there: BTreeMap::new(),
+            former: BTreeSet::new(),
+            revision: 1,
+            dice: Dice(0),
+        }
+    }
+
+    /// Logs in with one of the passwords that were valid at some time. Which one is valid now depends on what the host
+    /// received.
+    fn login(&mut self, host: usize, name: &'static str) -> Option<Arc<Login>> {
+        let token = &self.tokens[host];
+        if let Some((login, _)) = self.logins.get(&(host, name)) {
+            // The next access to the file ends the login, if it must end.
+            let _ = token.find(access(login), &text(CKA_ID, "nothing"));
+            if !login.ended() {
+                return Some(Arc::clone(login));
+            }
+        }
+        let passwords = self.passwords.entry(name).or_default();
+        // Only as many as a user may get wrong in a row without being locked.
+        for at in (0..passwords.len()).rev().take(4) {
+            if let Ok(login) = token.log_in(Role::User, Some(name), passwords[at].as_bytes()) {
+                self.logins.insert((host, name), (Arc::clone(&login), passwords[at].clone()));
+                return Some(login);
+            }
+        }
+        None
+    }
+
+    fn officer(&self, host: usize) -> Arc<Login> {
+        self.tokens[host].log_in(Role::Officer, None, OFFICER).unwrap()
+    }
+
+    /// Sends what a host has for the others. It reaches nobody yet. Where etcd has something newer, or another change of the
+    /// same version, the host takes that instead.
+    fn post(&mut self, host: usize) {
+        let here = &self.hosts[host];
+        let (mut sent, mut first) = (Vec::new(), Vec::new());
+        for whole in here.member.store.outgoing(10_000, |_| true).unwrap() {
+            let id = whole.record.header.id;
+            if let Some((letter, there)) = self.there.get(&id)
+                && decide_unsent(&whole, there) == Verdict::Theirs
+            {
+                first.push(*letter);
+                continue;
+            }
+            self.there.insert(id, (self.mail.len(), whole.clone()));
+            self.mail.push(here.letter(&whole).unwrap());
+            sent.push(whole);
+        }
+        self.hosts[host].posted(&sent).unwrap();
+        self.deliver(host, &first);
+    }
+
+    fn deliver(&mut self, host: usize, letters: &[usize]) {
+        let seen = letters.iter().map(|at| {
+            let (key, value) = self.mail[*at].clone();
+            self.revision += 1;
+            Seen { key, value: Some(value), revision: self.revision }
+        });
+        let seen = seen.collect();
+        self.hosts[host].take(seen).unwrap();
+    }
+
+    fn step(&mut self, history: &str) {
+        let (host, name) = (self.dice.below(HOSTS), PEOPLE[self.dice.below(PEOPLE.len())]);
+        let other = PEOPLE[usize::from(name == PEOPLE[0])];
+        match self.dice.below(44) {
+            0 => self.wrong_passwords(host, name),
+            1 => {
+                // The user's record may have arrived before the officer's, with another reset key.
+                let reset = self.officer_resets(host, name, &format!("reset-{}", self.revision));
+                assert!(matches!(reset, Ok(()) | Err(Error::ActionProhibited)), "{reset:?}");
+            }
+            2 => {
+                let officer = self.officer(host);
+                self.tokens[host].unlock(access(&officer), name).unwrap();
+            }
+            3..12 => self.post(host),
+            12..20 => {
+                if let Some(last) = self.mail.len().checked_sub(1) {
+                    let letters: Vec<usize> =
+                        (0..=self.dice.below(6)).map(|_| self.dice.below(last + 1)).collect();
+                    self.deliver(host, &letters);
+                }
+            }
+            20..24 => self.make(host, name, history),
+            40..43 => self.own_password(host, name),
+            43 => self.new_reset_key(host),
+            choice => self.change(host, name, other, history, choice),
+        }
+    }
+
+    fn wrong_passwords(&mut self, host: usize, name: &str) {
+        for _ in 0..self.dice.below(7) {
+            let _ = self.tokens[host].log_in(Role::User, Some(name), b"wrong-pw");
+        }
+    }
+
+    fn officer_resets(&mut self, host: usize, name: &'static str, password: &str) -> Result<()> {
+        let officer = self.officer(host);
+        self.tokens[host].reset_password(access(&officer), name, password.as_bytes())?;
+        self.passwords.entry(name).or_default().push(password.to_owned());
+        Ok(())
+    }
+
+    /// The user's first own password after a given one brings new keys.
+    fn own_password(&mut self, host: usize, name: &'static str) {
+        let Some(login) = self.login(host, name) else { return };
+        let (old, new) = (self.logins[&(host, name)].1.clone(), format!("own-{}-{host}", self.revision));
+        match self.tokens[host].set_pin(access(&login), old.as_bytes(), new.as_bytes()) {
+            Ok(renewed) => {
+                let login = renewed.unwrap_or(login);
+                self.logins.insert((host, name), (login, new.clone()));
+                self.passwords.entry(name).or_default().push(new);
+            }
+            // An officer, or the user on another host, set another password meanwhile; or the user was locked.
+            Err(error) => assert!(matches!(error, Error::PinIncorrect | Error::PinLocked), "{error:?}"),
+        }
+    }
+
+    fn new_reset_key(&mut self, host: usize) {
+        let (officer, name) = (self.officer(host), format!("deputy-{}-{host}", self.mail.len()));
+        let token = &self.tokens[host];
+        if token.create_user(access(&officer), &name, Role::Officer, b"pw-0").is_ok() {
+            // The token's record may have arrived before the officer's.
+            let deleted = token.delete_user(access(&officer), &name, false);
+            assert!(matches!(deleted, Ok(0) | Err(Error::ActionProhibited)), "{deleted:?}");
+        }
+    }
+
+    fn make(&mut self, host: usize, name: &'static str, history: &str) {
+        let Some(login) = self.login(host, name) else { return };
+        let made = key(history, &format!("made-{}", self.revision), self.dice.below(4) > 0);
+        self.tokens[host].insert_all(access(&login), vec![made], &|| Note::of(Event::Generate)).unwrap();
+    }
+
+    fn change(&mut self, host: usize, name: &'static str, other: &str, history: &str, choice: usize) {
+        let Some(login) = self.login(host, name) else { return };
+        let (token, access) = (&self.tokens[host], access(&login));
+        let found = token.find(access, &text(CKA_ID, history)).unwrap();
+        if found.is_empty() {
+            return;
+        }
+        let handle = found[self.dice.below(found.len())];
+        let flag = |kind, value| vec![(kind, Value::Bool(value))];
+        let done = match choice {
+            24..27 => token.modify(access, handle, text(CKA_LABEL, &format!("{choice}-{}", self.revision))),
+            27 | 28 => token.modify(access, handle, flag(CKA_STRONGROOM_SUSPENDED, choice == 27)),
+            29 => token.modify(access, handle, flag(CKA_SENSITIVE, true)),
+            30 => token.modify(access, handle, flag(CKA_EXTRACTABLE, false)),
+            31 => token.modify(access, handle, flag(CKA_WRAP_WITH_TRUSTED, true)),
+            32..34 => token.destroy(access, handle),
+            34..36 => token.share(access, handle, &[other]),
+            36..38 => token.unshare(access, handle, &[other]),
+            _ => token.transfer(access, handle, other),
+        };
+        // The object may belong to somebody else, or the user may have lost their keys meanwhile.
+        let refused = [
+            Error::ActionProhibited,
+            Error::ObjectHandleInvalid,
+            Error::UserNotLoggedIn,
+            Error::AttributeReadOnly,
+            Error::ArgumentsBad,
+        ];
+        assert!(
+            done.is_ok() || done.err().is_some_and(|error| refused.contains(&error)),
+            "{choice}: {done:?}"
+        );
+    }
+
+    /// Delivers everything to every host, to each in another order.
+    fn settle(&mut self) {
+        let mut heard = 0;
+        loop {
+            (0..HOSTS).for_each(|host| self.post(host));
+            if heard == self.mail.len() {
+                return;
+            }
+            for host in 0..HOSTS {
+                let mut letters: Vec<usize> = (heard..self.mail.len()).collect();
+                for at in (1..letters.len()).rev() {
+                    letters.swap(at, self.dice.below(at + 1));
+                }
+                self.deliver(host, &letters);
+            }
+            heard = self.mail.len();
+        }
+    }
+
+    /// What all hosts have under an id. Fails if they differ.
+    fn same(&self, id: Id, seed: u64) -> Option<RecordRow> {
+        let of = |here: &ThisHost<'_>| here.member.store.write(|change| change.whole(id)).unwrap();
+        let first = of(&self.hosts[0]);
+        for here in &self.hosts[1..] {
+            assert_eq!(of(here), first, "history {seed}: {id} differs");
+        }
+        first
+    }
+
+    /// Logs in with the password that is valid in the end, and forgets all others.
+    fn settled_login(&mut self, host: usize, name: &'static str, seed: u64) -> Arc<Login> {
+        let officer = self.officer(host);
+        let all = self.passwords.entry(name).or_default();
+        while !all.is_empty() {
+            let _ = self.tokens[host].unlock(access(&officer), name);
+            for password in all.iter().rev().take(4) {
+                if let Ok(login) = self.tokens[host].log_in(Role::User, Some(name), password.as_bytes()) {
+                    self.logins.insert((host, name), (Arc::clone(&login), password.clone()));
+                    *all = vec![password.clone()];
+                    return login;
+                }
+            }
+            all.truncate(all.len().saturating_sub(4));
+        }
+        panic!("history {seed}: {name} has no password")
+    }
+
+    /// Users who have a password of their own give those of before once. That opens what was made with them on hosts that
+    /// were cut off.
+    fn gather(&mut self, seed: u64) {
+        for name in PEOPLE {
+            let all = self.passwords[name].clone();
+            let (login, token) = (self.settled_login(0, name, seed), &self.tokens[0]);
+            let (present, own) = (self.passwords[name][0].clone(), format!("gathered-{seed}"));
+            let renewed = token.set_pin(access(&login), present.as_bytes(), own.as_bytes()).unwrap();
+            let login = renewed.unwrap_or(login);
+            for former in &all {
+                let _ = token.recall(access(&login), former.as_bytes());
+            }
+            self.logins.insert((0, name), (login, own.clone()));
+            self.passwords.insert(name, vec![own]);
+        }
+        self.settle();
+    }
+
+    /// Each object that is left opens for its owner, on every host.
+    fn opens(&mut self, objects: &BTreeSet<Id>, history: &str, seed: u64) {
+        for host in 0..HOSTS {
+            let mut open = 0;
+            for name in PEOPLE {
+                let login = self.settled_login(host, name, seed);
+                let (token, access) = (&self.tokens[host], access(&login));
+                for handle in token.find(access, &text(CKA_ID, history)).unwrap() {
+                    let object = token.object(access, handle);
+                    assert!(
+                        object.is_ok(),
+                        "history {seed}: {name} cannot open what is his: {:?}",
+                        object.err()
+                    );
+                    let owner = strongroom_model::object::attribute::CKA_STRONGROOM_OWNER;
+                    let owner = token.attributes(access, handle, &[owner]).unwrap().remove(0).unwrap();
+                    if owner.bytes() == Some(name.as_bytes()) {
+                        open += 1;
+                    }
+                }
+            }
+            let headers = || -> Vec<String> {
+                let store = &self.hosts[host].member.store;
+                let all = objects
+                    .iter()
+                    .map(|id| (store.load(Kind::Object, *id).unwrap(), store.holders(*id).unwrap()));
+                all.map(|(record, holders)| format!("{:?} held by {holders:?}", record.map(|r| r.header)))
+                    .collect()
+            };
+            assert_eq!(
+                open,
+                objects.len(),
+                "history {seed}: on host {host} some have no owner who opens them: {:#?}",
+                headers()
+            );
+        }
+    }
+
+    /// Everything that users can find opens, also objects of earlier histories.
+    fn all_open(&mut self) {
+        for host in 0..HOSTS {
+            for name in PEOPLE {
+                let login = self.settled_login(host, name, u64::MAX);
+                let (token, access) = (&self.tokens[host], access(&login));
+                for handle in token.find(access, &Vec::new()).unwrap() {
+                    assert!(token.object(access, handle).is_ok(), "{name} on host {host}");
+                }
+            }
+        }
+        self.settle();
+    }
+
+    fn history(&mut self, seed: u64) {
+        self.dice = Dice(seed);
+        self.mail.clear();
+        self.there.clear();
+        let history = format!("history-{seed}");
+        for _ in 0..5 + self.dice.below(40) {
+            self.step(&history);
+        }
+        self.settle();
+        self.gather(seed);
+        let mut objects = BTreeSet::new();
+        let keys: BTreeSet<Vec<u8>> = self.mail.iter().map(|(key, _)| key.clone()).collect();
+        for key in keys {
+            let id = self.hosts[0].member.places.id(&key).unwrap();
+            let whole = self.same(id, seed).unwrap();
+            let is_counter = strongroom_token::records::client::is_record(&whole.record.header);
+            let is_object =
+                whole.record.header.kind == Kind::Object && !leaves_something(&whole) && !is_counter;
+            if is_object && !self.former.contains(&id) {
+                objects.insert(id);
+            }
+            let gone = self.mail.iter().filter(|(place, _)| *place == key).any(|(_, value)| {
+                let place = (&self.hosts[0].member.places, &key[..]);
+                let sent = wire::unpack_record(
+                    &self.hosts[0].member.store,
+                    &self.hosts[0].member.signers,
+                    place,
+                    value,
+                );
+                sent.unwrap().record.header.kind == Kind::Gone
+            });
+            assert!(!gone || whole.record.header.kind == Kind::Gone, "history {seed}: {id} is back");
+        }
+        self.opens(&objects, &history, seed);
+        self.settle();
+        // A forgotten password costs nobody a key.
+        let host = self.dice.below(HOSTS);
+        for name in PEOPLE {
+            self.officer_resets(host, name, &format!("forgotten-{seed}")).unwrap();
+        }
+        self.settle();
+        self.opens(&objects, &history, seed);
+        self.settle();
+        self.former.extend(objects);
+    }
+}
+
+#[test]
+#[ignore = "17 s without optimisation: ci/test"]
+fn every_history_of_whole_tokens_ends_the_same_everywhere() {
+    let hosts = Hosts::new(ResetPolicy::Keeps);
+    let mut world = World::new(&hosts.tokens);
+    world.settle();
+    let count = std::env::var("HISTORIES").map_or(20, |count| count.parse().unwrap());
+    for seed in 0..count {
+        world.history(seed);
+    }
+    world.all_open();
+    let all: BTreeSet<Id> =
+        hosts.tokens.iter().flat_map(|token| token.store().unwrap().all_ids().unwrap()).collect();
+    assert!(all.len() > count as usize, "{} records", all.len());
+    for id in all {
+        assert!(world.same(id, count).is_some());
+    }
+    for token in &hosts.tokens {
+        assert_eq!(token.verify(&mut |_, _| {}).unwrap().faults, Vec::<String>::new());
+        assert_eq!(
+            token.store().unwrap().summary().unwrap(),
+            hosts.tokens[0].store().unwrap().summary().unwrap()
+        );
+    }
+}
+
+#[test]
+fn who_was_removed_stays_out_when_his_record_is_put_back() {
+    let hosts = Hosts::new(ResetPolicy::Keeps);
+    let (first, out) = (&hosts.tokens[0], hosts.tokens[2].member_id().unwrap().unwrap());
+    let before = ThisHost::new(first, "here/").unwrap();
+    assert!(before.member.signers.contains_key(&out));
+    let row = before.member.store.whole(out).unwrap().unwrap();
+    let (key, value) = before.letter(&row).unwrap();
+    let officer = first.log_in(Role::Officer, None, OFFICER).unwrap();
+    first.remove_member(access(&officer), out).unwrap();
+    // The removed host, or etcd's operator, puts back a value that a remaining member had signed.
+    let mut here = ThisHost::new(first, "here/").unwrap();
+    here.take(vec![Seen { key, value: Some(value), revision: 99 }]).unwrap();
+    assert!(!here.member.signers.contains_key(&out), "he signs nothing");
+    assert!(here.member.store.is_gone(out).unwrap());
+}
+
+/// A host that was away would refuse a member's record if only that member signed it, or a host that is removed by now.
+#[test]
+fn who_knows_a_member_signs_for_it() {
+    let hosts = Hosts::new(ResetPolicy::Keeps);
+    let [first, second, out] = &hosts.tokens[..] else { panic!() };
+    let (second, out) = (ThisHost::new(second, "here/").unwrap(), ThisHost::new(out, "here/").unwrap());
+    let row = second.member.store.whole(second.member.signer.id).unwrap().unwrap();
+    let mut here = ThisHost::new(first, "here/").unwrap();
+    let waits = |here: &ThisHost<'_>| here.member.store.is_pending(second.member.signer.id).unwrap();
+    let take = |here: &mut ThisHost<'_>, by: &ThisHost<'_>, revision| {
+        let (key, value) = by.letter(&row).unwrap();
+        here.take(vec![Seen { key, value: Some(value), revision }]).unwrap();
+    };
+    take(&mut here, &second, 90);
+    assert!(waits(&here), "by itself");
+    take(&mut here, &out, 91);
+    assert!(!waits(&here), "by another member");
+    let officer = first.log_in(Role::Officer, None, OFFICER).unwrap();
+    first.remove_member(access(&officer), out.member.signer.id).unwrap();
+    here.expel(out.member.signer.id).unwrap();
+    assert!(waits(&here), "by one who is out");
+}
+
+#[test]
+fn what_a_later_version_wrote_is_read_by_one_that_knows_it() {
+    let hosts = Hosts::new(ResetPolicy::Keeps);
+    let (writer, mut reader) = (
+        ThisHost::new(&hosts.tokens[0], "here/").unwrap(),
+        ThisHost::new(&hosts.tokens[1], "here/").unwrap(),
+    );
+    let row = writer.member.store.whole(writer.member.signer.id).unwrap().unwrap();
+    let (key, _) = writer.letter(&row).unwrap();
+    let value = wire::pack(&writer.member.store, &writer.member.signer, &key, &[9, 1, 2, 3]).unwrap();
+    reader.take(vec![Seen { key, value: Some(value), revision: 99 }]).unwrap();
+    assert!(reader.report.condition.last_error.contains("of a form that this version does not know"));
+    assert_eq!(
+        reader.member.store.whole(writer.member.signer.id).unwrap().unwrap(),
+        row,
+        "what was there stays"
+    );
+    reader.save(Position { engine: 1, revision: 99 }).unwrap();
+    // The position is past the value, and yet the next process reads it again.
+    let mut next = ThisHost::new(&hosts.tokens[1], "here/").unwrap();
+    assert_eq!(next.etcd.position.revision, 99);
+    // Perhaps nobody ever logged in here, and wrong passwords need room all the same.
+    let reserve = hosts.tokens[1].path().with_extension("db-reserve");
+    let _ = std::fs::remove_file(&reserve);
+    next.resume().unwrap();
+    assert!(next.etcd.read_again && reserve.exists());
+}

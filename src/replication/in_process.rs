@@ -1,0 +1,43 @@
+//! What a program that uses tokens itself does for them while no agent runs on this host: the library's door to this
+//! package.
+
+use super::{background, direct_write};
+use std::any::Any;
+use std::time::Instant;
+use strongroom_base::error::Result;
+use strongroom_model::config::{ClusterConfig, SlotConfig};
+use strongroom_token::Token;
+use strongroom_token::cluster::majority::{MajorityWriter, PendingWrite};
+use strongroom_token::cluster::sync::ClusterSync;
+
+pub struct InProcess;
+
+impl MajorityWriter for InProcess {
+    fn ready<'a>(
+        &self,
+        token: &'a Token,
+        cluster: &'a ClusterConfig,
+        until: Instant,
+    ) -> Result<Box<dyn PendingWrite + 'a>> {
+        direct_write::ready(token, cluster, until)
+    }
+}
+
+impl ClusterSync for InProcess {
+    fn start(&self, slot: &SlotConfig) {
+        background::start(slot);
+    }
+
+    fn stop(&self) {
+        direct_write::forget();
+        background::stop();
+    }
+
+    fn before_fork(&self) -> (Vec<&'static Token>, Box<dyn Any>) {
+        background::before_fork()
+    }
+
+    fn forget_parents(&self) {
+        background::forget_parents();
+    }
+}

@@ -1,0 +1,51 @@
+//! Who this host is in its cluster, and who the other members are.
+
+use super::wire::{self, Places, Refusal, Signer};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use strongroom_base::error::{Error, Result};
+use strongroom_model::Id;
+use strongroom_token::Token;
+use strongroom_token::cluster::members;
+use strongroom_token::records::host;
+use strongroom_token::store::{Change, ReadRecords, RecordRow, Store};
+
+pub struct Membership<'a> {
+    pub token: &'a Token,
+    pub store: Arc<Store>,
+    pub signer: Signer,
+    /// The keys that verify the members' signatures.
+    pub signers: BTreeMap<Id, [u8; 32]>,
+    pub places: Places,
+}
+
+impl<'a> Membership<'a> {
+    /// `ActionProhibited`: the token is no member of a cluster, or this host was removed from it.
+    pub fn new(token: &'a Token, prefix: &str) -> Result<Membership<'a>> {
+        let store = token.store()?;
+        let none = || Error::ActionProhibited.because("this token is no member of a cluster");
+        if token.was_removed()? {
+            return Err(Error::ActionProhibited.because("this host was removed from its cluster"));
+        }
+        let (id, key) = (store.member_id()?.ok_or_else(none)?, host::signing_key(&store)?.ok_or_else(none)?);
+        let signers = members::signers(token.members()?);
+        let places = Places::new(prefix, store.token_id());
+        Ok(Membership { token, store, signer: Signer { id, key }, signers, places })
+    }
+
+    /// Whether the token file still belongs to this member. It may have been made anew, or have left the cluster.
+    pub fn is_valid(&self) -> bool {
+        self.store.is_current().unwrap_or(false)
+            && self.store.member_id().is_ok_and(|member| member == Some(self.signer.id))
+    }
+
+    /// Writes what other members sent, or what they are known to have.
+    pub fn write<T>(&self, work: impl FnOnce(&mut Change<'_>) -> Result<T>) -> Result<T> {
+        self.token.write_from_members((&self.store, self.signer.id), work)
+    }
+
+    /// Checks and decrypts a record that a member wrote under this key.
+    pub fn unpack_record(&self, key: &[u8], value: &[u8]) -> std::result::Result<RecordRow, Refusal> {
+        wire::unpack_record(&self.store, &self.signers, (&self.places, key), value)
+    }
+}

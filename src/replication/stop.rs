@@ -1,0 +1,59 @@
+//! Why synchronising a host stops, in sentences for people.
+
+use super::engine::Fault;
+use strongroom_base::error::Error;
+
+/// Why synchronising stopped: because of this host, or of etcd.
+#[derive(Debug)]
+pub enum Stop {
+    Host(Error),
+    Engine(Fault),
+    /// An officer on another member removed this host from the cluster.
+    Removed,
+    /// These members do not know this host, and refuse what it writes.
+    Stranger(String),
+    /// The cluster is at the first of these epochs. This host got no secret after the second.
+    WrongEpoch(u32, u32),
+    /// This member of etcd has nothing of the token.
+    WrongCluster(String),
+}
+
+impl std::fmt::Display for Stop {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Stop::Host(error) => write!(f, "{}", error.cause()),
+            Stop::Engine(fault) => write!(f, "{fault}"),
+            Stop::Removed => write!(
+                f,
+                "this host was removed from the cluster: it serves on by itself, and nothing it writes reaches the others"
+            ),
+            Stop::Stranger(names) => write!(
+                f,
+                "not known as a member by {names}: what this host writes is refused there; the agent of a member that \
+                 knows this host puts that right as soon as it runs"
+            ),
+            Stop::WrongEpoch(theirs, ours) => write!(
+                f,
+                "wrong epoch: the cluster is at epoch {theirs}, and its key did not come to this host, which has epoch \
+                 {ours}; an officer on another member runs `strongroom cluster rotate`"
+            ),
+            Stop::WrongCluster(endpoint) => write!(
+                f,
+                "wrong cluster: etcd at {endpoint} has no member of this token where the configuration says; if it takes \
+                 the place of one that was lost, `strongroom cluster resync` fills it"
+            ),
+        }
+    }
+}
+
+impl From<Error> for Stop {
+    fn from(error: Error) -> Stop {
+        Stop::Host(error)
+    }
+}
+
+impl From<Fault> for Stop {
+    fn from(fault: Fault) -> Stop {
+        Stop::Engine(fault)
+    }
+}

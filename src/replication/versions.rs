@@ -1,0 +1,101 @@
+//! Which members run a build that is too old to enforce restrictions.
+//!
+//! Each member publishes a feature level in its status. This host caches the levels in its token file, because a command that
+//! takes a right away must name such members without waiting for etcd. The cache is advice: no permission depends on it.
+
+use super::etcd::KeyValue;
+use super::host_status::HostStatus;
+use super::membership::Membership;
+use std::collections::BTreeMap;
+use strongroom_base::error::{Result, quietly};
+use strongroom_token::Token;
+use strongroom_token::store::{ReadRecords, Store};
+
+/// What this build enforces. Raise it when a build begins to enforce a restriction that earlier ones ignore.
+///
+/// | level | enforces |
+/// |---|---|
+/// | 0 | Unknown: such builds publish no level. They may ignore a restriction on a key's retired versions, and keep logins after a lock. |
+/// | 1 | Restrictions hold for all versions of a key. A lock, logout or revocation ends every earlier login. |
+pub const FEATURE_LEVEL: u32 = 1;
+
+/// The row of the token file with the cache: a JSON object of levels by member id.
+const CACHE_ROW: &str = "member-levels";
+
+type Levels = BTreeMap<String, u32>;
+
+/// The names of the other members that may not enforce a restriction.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Outdated {
+    /// Their last status had a lower level than this build's.
+    pub older: Vec<String>,
+    /// This host has seen no status of theirs.
+    pub unknown: Vec<String>,
+}
+
+/// Reads the cache, and opens no connection. Empty for a token that is not a member of a cluster.
+pub fn outdated(token: &Token) -> Result<Outdated> {
+    let mut outdated = Outdated::default();
+    let Some(own) = token.member_id()? else { return Ok(outdated) };
+    if token.was_removed()? {
+        return Ok(outdated);
+    }
+    let levels = cached(&*token.store()?)?;
+    for member in token.members()?.into_iter().filter(|member| member.id != own) {
+        match levels.get(&member.id.to_string()) {
+            None => outdated.unknown.push(member.name),
+            Some(level) if *level < FEATURE_LEVEL => outdated.older.push(member.name),
+            Some(_) => {}
+        }
+    }
+    Ok(outdated)
+}
+
+/// Caches the levels in these statuses, if they changed. A failure, such as a full disk, must not stop the synchronisation:
+/// the next call tries again.
+pub(crate) fn remember(own: &Membership<'_>, statuses: &[KeyValue]) {
+    let _ = quietly(|| {
+        let (before, mut levels) = (cached(&own.store)?, Levels::new());
+        for member in own.signers.keys().filter(|member| **member != own.signer.id) {
+            let id = member.to_string();
+            let published =
+                HostStatus::published(own, statuses, *member).map(|(_, status)| status.feature_level);
+            // A status cannot be read for a moment while the epoch changes.
+            levels.extend(published.or(before.get(&id).copied()).map(|level| (id, level)));
+        }
+        if levels == before {
+            return Ok(());
+        }
+        own.write(|change| change.set_local(CACHE_ROW, &serde_json::to_vec(&levels).unwrap_or_default()))
+    });
+}
+
+fn cached(store: &Store) -> Result<Levels> {
+    Ok(store.local(CACHE_ROW)?.and_then(|row| serde_json::from_slice(&row).ok()).unwrap_or_default())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::hosts::Hosts;
+    use crate::wire;
+    use strongroom_model::config::ResetPolicy;
+
+    #[test]
+    fn a_member_without_a_level_is_named_until_it_publishes_one() {
+        let hosts = Hosts::new(ResetPolicy::Keeps);
+        let [here, other] = [0, 1].map(|host| Membership::new(&hosts.tokens[host], "here/").unwrap());
+        let after = |status: Option<&[u8]>| {
+            let key = other.places.status(other.signer.id);
+            let value = status.map(|status| wire::pack(&other.store, &other.signer, &key, status).unwrap());
+            remember(&here, value.map(|value| KeyValue { key, value, ..KeyValue::default() }).as_slice());
+            let found = outdated(here.token).unwrap();
+            (found.older.len(), found.unknown.len())
+        };
+        assert_eq!(after(None), (0, 2));
+        assert_eq!(after(Some(br#"{"revision":1}"#)), (1, 1));
+        assert_eq!(after(None), (1, 1), "the last level stays");
+        let present = serde_json::to_vec(&HostStatus::of(other.token, &other.store).unwrap()).unwrap();
+        assert_eq!(after(Some(&present)), (0, 1));
+    }
+}

@@ -1,0 +1,316 @@
+//! Requests and answers, and what a client gets without a login.
+
+use super::serve;
+use crate::callers::Caller;
+use crate::numbers::Counts;
+use crate::share::Share;
+use cryptoki_sys::*;
+use std::os::unix::net::UnixListener;
+use std::path::Path;
+use strongroom_base::codec::{Fault, Field, Fields, Limits, Read, Reader, Writer};
+use strongroom_base::dice::Dice;
+use strongroom_base::error::{Error, Result};
+use strongroom_client::admin::Session;
+use strongroom_crypto::{Hash, Secret};
+use strongroom_model::config::{Address, RemoteSlot, SlotConfig};
+use strongroom_model::mechanism::{Mechanism, Params, all};
+use strongroom_model::object::{Template, Value};
+use strongroom_model::token::Role;
+use strongroom_model::token::{Rules, User};
+use strongroom_model::{Id, Purpose};
+use strongroom_token::Access;
+use strongroom_token::session::Library;
+use strongroom_token::session::application::Host;
+
+const PASSWORD: &[u8] = b"pw-of-all";
+const MOST: usize = 1 << 20;
+
+fn read<T: Field>(message: &[u8]) -> Read<T> {
+    let limits = Limits::new(1000, |_| Ok(()));
+    let mut reader = Reader::new(message, &limits);
+    let value = T::read(&mut reader)?;
+    reader.end().map(|()| value)
+}
+
+fn written(value: &dyn Field) -> Vec<u8> {
+    let mut writer = Writer::after(Vec::new());
+    value.write(&mut writer);
+    writer.finish()
+}
+
+fn comes_back<T: Field + PartialEq + std::fmt::Debug>(value: T) {
+    assert_eq!(read(&written(&value)), Ok(value));
+}
+
+#[test]
+fn what_is_written_is_read() {
+    comes_back((true, vec![Some("text".to_owned()), None]));
+    comes_back((u64::MAX, (Secret::from(PASSWORD), Id([7; 16]))));
+    comes_back(User { name: "alice".into(), role: Role::Officer });
+    comes_back(Rules { max_failures: 5, token_ivs: true });
+    comes_back(vec![Purpose::Encrypt, Purpose::Decrypt, Purpose::Digest, Purpose::Sign, Purpose::Verify]);
+    let template: Template = vec![
+        (CKA_TOKEN, Value::Bool(true)),
+        (CKA_CLASS, Value::Ulong(CKO_SECRET_KEY)),
+        (CKA_LABEL, Value::Bytes(vec![0, 255])),
+        (CKA_VALUE, Value::Secret(Secret::from(PASSWORD))),
+        (CKA_END_DATE, Value::Date(Some(*b"20991231"))),
+        (CKA_START_DATE, Value::Date(None)),
+        (CKA_ALLOWED_MECHANISMS, Value::Mechanisms(vec![7, 8])),
+        (CKA_WRAP_TEMPLATE, Value::Template(vec![])),
+    ];
+    comes_back(template);
+    comes_back::<Vec<Result<Value>>>(vec![Err(Error::AttributeSensitive), Ok(Value::Bool(false))]);
+    let (hash, mgf, label, aad) = (Hash::Sha3_256, Hash::Sha1, vec![1], vec![2]);
+    for params in [
+        Params::None,
+        Params::Iv(vec![3; 16]),
+        Params::MacLength(8),
+        Params::Pss { hash, mgf, salt_length: 32 },
+        Params::Oaep { hash, mgf, label: label.clone() },
+        Params::RsaAes { key_bits: 256, hash, mgf, label },
+        Params::Ctr { counter_bits: 128, block: [4; 16] },
+        Params::Gcm { iv: [5; 12][..].into(), aad: aad.clone(), tag_bits: 128 },
+        Params::Ccm { data_length: 9, nonce: vec![6; 12], aad: aad.clone(), tag_length: 16 },
+        Params::ChaCha20 { block: 7, nonce: vec![8; 12] },
+        Params::ChaCha20Poly1305 { nonce: [9; 12], aad },
+        Params::SignContext { deterministic: true, context: vec![10], hash: Some(hash) },
+    ] {
+        comes_back(params);
+    }
+}
+
+/// Commands and services of different versions talk to each other, so these bytes stay.
+#[test]
+fn a_request_is_written_as_ever() {
+    let mut request = Writer::after(Vec::new());
+    let kinds = vec![CKA_LABEL];
+    request.fields(&[("call", &"attributes".to_owned()), ("object", &7u64), ("kinds", &kinds)]);
+    assert_eq!(request.finish(), b"\xa3\x64call\x6aattributes\x66object\x07\x65kinds\x81\x03");
+}
+
+#[test]
+fn what_only_the_other_side_knows_is_named() {
+    let unknown = |name: &str| Fault::Unknown(name.to_owned());
+    let mechanism: Read<&'static Mechanism> = read(&written(&"OF_TOMORROW".to_owned()));
+    assert_eq!(mechanism.err(), Some(unknown("OF_TOMORROW")));
+    assert_eq!(read::<Role>(b"\xa1\x64kind\x65guest"), Err(unknown("guest")));
+    assert_eq!(read::<Role>(b"\xa2\x64kind\x64user\x65until\x07"), Err(unknown("until")));
+    assert_eq!(read::<Role>(b"\xa0"), Err(Fault::Nonsense));
+}
+
+#[test]
+fn a_list_takes_no_more_memory_than_allowed() {
+    assert_eq!(read::<Vec<()>>(b"\x9b\xff\xff\xff\xff\xff\xff\xff\xff"), Err(Fault::Nonsense));
+    assert_eq!(read::<Vec<()>>(&written(&vec![(); 1000])), Ok(vec![(); 1000]));
+    assert_eq!(read::<Vec<()>>(&written(&vec![(); 1001])), Err(Fault::Nonsense));
+    let nested = vec![vec![(); 500]; 2];
+    assert_eq!(read::<Vec<Vec<()>>>(&written(&nested)), Err(Fault::Nonsense), "1002 items together");
+}
+
+/// Runs `work` with a session of a client that may log in as these people. The token has the officer so, and the users
+/// user and bob, each with a key.
+fn at_service(users: &[&str], work: impl FnOnce(&Session, &Path)) {
+    let folder = tempfile::tempdir().unwrap();
+    let host = Host::new(vec![SlotConfig::for_test(folder.path())]).unwrap();
+    make(&host);
+    let socket = folder.path().join("socket");
+    let listener = UnixListener::bind(&socket).unwrap();
+    let users: Vec<_> = users.iter().map(|name| (*name).to_owned()).collect();
+    std::thread::scope(|scope| {
+        let served = scope.spawn(|| {
+            let counts = Counts::of_this_thread();
+            let client = listener.accept().unwrap().0;
+            // A client whose call takes long asks over another connection whether the service hangs. While somebody listens
+            // here and does not answer, it does.
+            drop(listener);
+            std::io::Read::read_exact(&mut &client, &mut [0]).unwrap();
+            let caller = Caller::on_this_host(Default::default(), u32::MAX, users);
+            serve(
+                &host,
+                &mut strongroom_client::transport::stream::Stream::plain(client),
+                (&caller, &counts, &Share::of_the_house()),
+                MOST,
+            )
+        });
+        let slot = RemoteSlot {
+            id: 0,
+            service: vec![Address::Unix(socket.clone())],
+            account: None,
+            identity: None,
+            theirs: 0,
+        };
+        let session = Session::connect(&slot).unwrap();
+        work(&session, folder.path());
+        drop(session);
+        served.join().unwrap().unwrap();
+    });
+}
+
+fn make(host: &Host) {
+    let maker = host.application().unwrap();
+    maker.initialize().unwrap();
+    maker.is_of_the_house();
+    maker.run(|| {
+        let library = Library::current().unwrap();
+        library.init_token(0, PASSWORD, "shared").unwrap();
+        let session = library.open_session(0, true).unwrap();
+        library.login(session, CKU_SO, None, PASSWORD).unwrap();
+        let login = library.logged_in(0).unwrap();
+        let access = Access { login: login.as_ref(), write: true, session };
+        for name in ["user", "bob"] {
+            library.token(0).unwrap().create_user(access, name, Role::User, PASSWORD).unwrap();
+        }
+        library.logout(session).unwrap();
+        for name in ["user", "bob"] {
+            let near = Session::new(strongroom_token::admin::LocalSession::new(library, 0, usize::MAX));
+            near.login(Role::User, name, PASSWORD).unwrap();
+            near.generate_key(aes_keys(), key(name)).unwrap();
+            near.logout().unwrap();
+        }
+    });
+}
+
+fn named(name: &str) -> &'static Mechanism {
+    all().find(|row| row.name.trim_start_matches("CKM_") == name).unwrap()
+}
+
+fn aes_keys() -> &'static Mechanism {
+    named("AES_KEY_GEN")
+}
+
+fn key(label: &str) -> Template {
+    vec![
+        (CKA_VALUE_LEN, Value::Ulong(32)),
+        (CKA_TOKEN, Value::Bool(true)),
+        (CKA_LABEL, Value::Bytes(label.as_bytes().to_vec())),
+    ]
+}
+
+#[test]
+fn a_client_without_a_login_gets_what_every_program_gets() {
+    at_service(&["user"], |session, _| {
+        let secret = [(CKA_CLASS, Value::Ulong(CKO_SECRET_KEY))];
+        assert_eq!(session.find(secret.clone()), Ok(vec![]));
+        assert_eq!(session.list(secret.clone(), [CKA_LABEL], usize::MAX), Ok((vec![], 0)));
+        assert_eq!(session.generate_key(aes_keys(), key("new")), Err(Error::UserNotLoggedIn));
+        assert_eq!(session.trust(Id([1; 16]), true), Err(Error::UserNotLoggedIn));
+        for handle in 0..100u64 {
+            let seen = session.attributes(handle, [CKA_LABEL]);
+            assert!(
+                seen.is_err()
+                    || session.attributes(handle, [CKA_PRIVATE]) == Ok(vec![Ok(Value::Bool(false))])
+            );
+        }
+        let user = User { name: "user".into(), role: Role::User };
+        assert_eq!(
+            (session.user("user"), session.user("bob"), session.user("so")),
+            (Ok(Some(user)), Ok(None), Ok(None))
+        );
+        assert_eq!(session.has_others("user", Role::User), Ok(false));
+        assert_eq!(
+            (session.usual_user(Role::User), session.usual_user(Role::Officer)),
+            (Ok(Some("user".into())), Ok(None))
+        );
+        assert_eq!(session.login(Role::User, "bob", PASSWORD), Err(Error::ActionProhibited));
+        session.login(Role::User, "user", PASSWORD).unwrap();
+        let found = session.find(secret).unwrap();
+        assert_eq!(session.attributes(found[0], [CKA_LABEL]), Ok(vec![Ok(Value::Bytes(b"user".to_vec()))]));
+        assert_eq!(found.len(), 1, "bob's key is bob's");
+    });
+}
+
+#[test]
+fn a_long_list_comes_in_parts() {
+    at_service(&[], |session, _| {
+        session.login(Role::User, "user", PASSWORD).unwrap();
+        let objects = (0..MOST / 1024 + 5).map(|number| {
+            let label = Value::Bytes(number.to_string().into_bytes());
+            vec![(CKA_CLASS, Value::Ulong(CKO_DATA)), (CKA_TOKEN, Value::Bool(true)), (CKA_LABEL, label)]
+        });
+        session.create(objects.collect::<Vec<_>>(), []).unwrap();
+        let data = [(CKA_CLASS, Value::Ulong(CKO_DATA))];
+        let (mut all, more) = session.list(data.clone(), [CKA_LABEL], usize::MAX).unwrap();
+        all.sort_by_key(|row| format!("{row:?}"));
+        all.dedup();
+        assert_eq!((all.len(), more), (MOST / 1024 + 5, 0));
+        let (some, more) = session.list(data, [CKA_LABEL], MOST / 1024 + 1).unwrap();
+        assert_eq!((some.len(), more), (MOST / 1024 + 1, 4));
+    });
+}
+
+/// The result of an operation that was started, over data in parts.
+fn in_parts(session: &Session, purpose: Purpose, data: &[u8]) -> Result<Vec<u8>> {
+    let mut all = Vec::new();
+    for part in data.chunks(session.part()) {
+        all.extend(session.update(purpose, part)?);
+    }
+    all.extend(session.end(purpose)?);
+    Ok(all)
+}
+
+#[test]
+fn a_long_ciphertext_is_verified_before_anything_is_given() {
+    at_service(&[], |session, _| {
+        session.login(Role::User, "user", PASSWORD).unwrap();
+        let key = session.find([(CKA_LABEL, Value::Bytes(b"user".to_vec()))]).unwrap()[0];
+        let gcm = Params::Gcm { iv: [5; 12][..].into(), aad: vec![2], tag_bits: 128 };
+        let start = |purpose| session.start(purpose, named("AES_GCM"), gcm.clone(), key).unwrap();
+        let data: Vec<u8> = (0..3 * MOST + 5).map(|number| number as u8).collect();
+        start(Purpose::Encrypt);
+        let sealed = in_parts(session, Purpose::Encrypt, &data).unwrap();
+        let (body, tag) = sealed.split_at(data.len());
+        let check = |body: &[u8], tag: &[u8]| {
+            start(Purpose::Decrypt);
+            body.chunks(session.part()).try_for_each(|part| session.check(part, false))?;
+            session.check(tag, true)
+        };
+        check(body, tag).unwrap();
+        assert_eq!(in_parts(session, Purpose::Decrypt, body).unwrap(), data);
+        // A tag or a byte that is wrong.
+        let mut wrong = body.to_vec();
+        wrong[MOST] ^= 1;
+        assert_eq!(check(body, &[0; 16]), Err(Error::EncryptedDataInvalid));
+        assert_eq!(check(&wrong, tag), Err(Error::EncryptedDataInvalid));
+        // Before the tag is verified, and for other parts than before, nothing is given.
+        start(Purpose::Decrypt);
+        session.check(&body[..9], false).unwrap();
+        assert_eq!(session.update(Purpose::Decrypt, &body[..9]), Err(Error::EncryptedDataInvalid));
+        check(body, tag).unwrap();
+        assert_eq!(in_parts(session, Purpose::Decrypt, &wrong), Err(Error::EncryptedDataInvalid));
+        check(body, tag).unwrap();
+        session.update(Purpose::Decrypt, &body[..session.part()]).unwrap();
+        assert_eq!(session.end(Purpose::Decrypt), Err(Error::EncryptedDataLenRange));
+    });
+}
+
+#[test]
+fn a_request_that_is_too_long_is_not_sent() {
+    at_service(&[], |session, _| {
+        let label = [(CKA_LABEL, Value::Bytes(vec![0; MOST]))];
+        assert_eq!((session.find(label), session.is_over()), (Err(Error::DataLenRange), false));
+        assert_eq!(session.find([(CKA_LABEL, Value::Bytes(vec![0; 1000]))]), Ok(vec![]));
+    });
+}
+
+/// Whatever bytes change, reading a request ends, and takes no more than it may.
+#[test]
+fn changed_requests_are_read_or_refused() {
+    let mut request = Writer::after(Vec::new());
+    let (template, params) = (key("label"), Params::MacLength(8));
+    request.fields(&[("template", &template), ("params", &params), ("names", &vec!["alice".to_owned()])]);
+    let (request, mut dice) = (request.finish(), Dice(24));
+    for _ in 0..20_000 {
+        let mut message = request.clone();
+        for _ in 0..=dice.below(3) {
+            let place = dice.below(message.len());
+            message[place] = dice.below(256) as u8;
+        }
+        let limits = Limits::new(100, |_| Ok(()));
+        if let Ok(mut fields) = Fields::read(&mut Reader::new(&message, &limits)) {
+            let _: Read<Template> = fields.take("template");
+            let _: Read<Params> = fields.take("params");
+            let _: Read<Vec<String>> = fields.take("names");
+        }
+    }
+}

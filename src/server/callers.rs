@@ -1,0 +1,75 @@
+//! Who is at the other end of a connection: an account of this host, or a client of a token on another machine.
+
+use std::net::IpAddr;
+use strongroom_base::error::Result;
+use strongroom_token::Client;
+use strongroom_token::audit::Process;
+use strongroom_token::session::application::{Application, Host};
+
+/// Who has a share of the service, and numbers of their own.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Account {
+    /// An account of this host, by its number.
+    Unix(u32),
+    /// A client, by its name.
+    Client(String),
+}
+
+impl Account {
+    /// Whether it could also write the tokens' files: root, and the account that the service runs as.
+    pub fn is_of_the_house(&self) -> bool {
+        matches!(self, Account::Unix(uid) if *uid == 0 || *uid == rustix::process::geteuid().as_raw())
+    }
+}
+
+impl std::fmt::Display for Account {
+    fn fmt(&self, to: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Account::Unix(uid) => uid.fmt(to),
+            Account::Client(name) => write!(to, "client {name}"),
+        }
+    }
+}
+
+#[derive(Clone)]
+pub struct Caller {
+    pub account: Account,
+    pub process: Process,
+    /// Whom it may log in as; empty for anybody.
+    pub users: Vec<String>,
+    /// `None` for an account of this host.
+    pub enrolled: Option<Enrolled>,
+}
+
+/// A client, and the one slot that it reaches.
+#[derive(Clone)]
+pub struct Enrolled {
+    pub slot: u64,
+    pub client: Client,
+}
+
+impl Caller {
+    pub fn on_this_host(process: Process, uid: u32, users: Vec<String>) -> Caller {
+        Caller { account: Account::Unix(uid), process, users, enrolled: None }
+    }
+
+    pub fn on_another_machine(enrolled: Enrolled, users: Vec<String>, address: IpAddr) -> Caller {
+        let name = enrolled.client.name.clone();
+        let process =
+            Process { pid: 0, program: address.to_string(), account: None, client: Some(name.clone()) };
+        Caller { account: Account::Client(name), process, users, enrolled: Some(enrolled) }
+    }
+
+    /// An application with this caller's rights.
+    pub fn application<'a>(&self, host: &'a Host) -> Result<Application<'a>> {
+        let mut application = host.application()?;
+        if let Some(enrolled) = &self.enrolled {
+            application.confine_to(enrolled.slot);
+        }
+        application.admit_only(&self.users);
+        if self.account.is_of_the_house() {
+            application.is_of_the_house();
+        }
+        Ok(application)
+    }
+}

@@ -1,0 +1,19 @@
+//! The lines of a service's log. Each names the client whose request caused it.
+
+use strongroom_model::config::Config;
+use strongroom_token::audit::Process;
+use strongroom_token::session::logger::LogFile;
+
+/// Returns a function that gives the text of a line for standard error, and also writes it to the file that `log` names.
+/// Both sinks escape the text and bound its length.
+pub fn formatter(config: &Config) -> impl Fn(&log::Record<'_>) -> String + Send + Sync + use<> {
+    let file = LogFile::open(config);
+    move |record| {
+        let line = match Process::client() {
+            Some(client) => format!("{client}: {}", record.args()),
+            None => record.args().to_string(),
+        };
+        file.iter().for_each(|file| file.write(record.level(), &line));
+        line
+    }
+}

@@ -1,0 +1,171 @@
+//! Mechanisms with their parameters. p11-kit writes out the fields of some parameters, and sends others as bytes.
+//!
+//! Only bytes that are an IV or a public value may come in that way. Any other structure has pointers into the client's
+//! memory, and here they would lead anywhere.
+
+use super::exchange::Exchange;
+use super::results::Told;
+use super::wire::Result;
+use cryptoki_sys::*;
+use std::ptr::{from_mut, null_mut};
+use strongroom_base::error::Error;
+use strongroom_model::mechanism::{self, Shape};
+
+/// Stands for a NULL mechanism, which ends an operation.
+const NULL: u32 = u32::MAX;
+
+/// A parameter as C has it. What its pointers lead to is in the request, or beside it in the mechanism.
+enum Parameter {
+    None,
+    Bytes(Vec<u8>),
+    Number(CK_ULONG),
+    Pss(CK_RSA_PKCS_PSS_PARAMS),
+    Oaep(CK_RSA_PKCS_OAEP_PARAMS),
+    Ecdh(CK_ECDH1_DERIVE_PARAMS),
+    Counter(CK_AES_CTR_PARAMS),
+    Gcm(CK_GCM_PARAMS),
+}
+
+pub struct Mechanism {
+    given: Option<CK_MECHANISM>,
+    parameter: Parameter,
+    /// The IV of AES-GCM. If it is zeros, the token may write one of its own here.
+    iv: Vec<u8>,
+    has_blank_iv: bool,
+}
+
+fn pointer(bytes: Option<&[u8]>) -> *mut CK_BYTE {
+    bytes.map_or(null_mut(), |bytes| bytes.as_ptr().cast_mut())
+}
+
+fn length(bytes: Option<&[u8]>) -> CK_ULONG {
+    bytes.map_or(0, <[u8]>::len) as CK_ULONG
+}
+
+fn is_blank(iv: &[u8]) -> bool {
+    iv.iter().all(|byte| *byte == 0)
+}
+
+impl Mechanism {
+    pub fn read(exchange: &mut Exchange<'_, '_, '_>) -> Result<Mechanism> {
+        let id = exchange.request.short()?;
+        let mut mechanism =
+            Mechanism { given: None, parameter: Parameter::None, iv: Vec::new(), has_blank_iv: false };
+        if id == NULL {
+            return Ok(mechanism);
+        }
+        mechanism.given =
+            Some(CK_MECHANISM { mechanism: id.into(), pParameter: null_mut(), ulParameterLen: 0 });
+        let shape = match CK_MECHANISM_TYPE::from(id) {
+            // p11-kit leaves their parameter out.
+            CKM_SHA512_T | CKM_SHA512_T_HMAC | CKM_SHA512_T_KEY_DERIVATION => Shape::None,
+            id => mechanism::find(id)?.params,
+        };
+        let is_there = match (exchange.version, shape) {
+            (0 | 1, _) => true,
+            (_, Shape::None) => false,
+            _ => {
+                let is_there = exchange.request.byte()? != 0;
+                exchange.has_parameter = Some(is_there);
+                is_there
+            }
+        };
+        if is_there {
+            mechanism.read_parameter(shape, exchange)?;
+        }
+        Ok(mechanism)
+    }
+
+    fn read_parameter(&mut self, shape: Shape, exchange: &mut Exchange<'_, '_, '_>) -> Result<()> {
+        let request = &mut exchange.request;
+        self.parameter = match shape {
+            Shape::None => {
+                request.array()?;
+                Parameter::None
+            }
+            Shape::Iv(_) | Shape::OptionalIv(_) | Shape::PublicValue => {
+                request.array()?.map_or(Parameter::None, |bytes| Parameter::Bytes(bytes.to_vec()))
+            }
+            Shape::MacLength => Parameter::Number(request.number()?),
+            Shape::Pss => Parameter::Pss(CK_RSA_PKCS_PSS_PARAMS {
+                hashAlg: request.number()?,
+                mgf: request.number()?,
+                sLen: request.number()?,
+            }),
+            Shape::Oaep => {
+                let (hash, mgf, source) = (request.number()?, request.number()?, request.number()?);
+                let label = request.array()?;
+                Parameter::Oaep(CK_RSA_PKCS_OAEP_PARAMS {
+                    hashAlg: hash,
+                    mgf,
+                    source,
+                    pSourceData: pointer(label).cast(),
+                    ulSourceDataLen: length(label),
+                })
+            }
+            Shape::Ecdh => {
+                let (kdf, shared, public) = (request.number()?, request.array()?, request.array()?);
+                Parameter::Ecdh(CK_ECDH1_DERIVE_PARAMS {
+                    kdf,
+                    ulSharedDataLen: length(shared),
+                    pSharedData: pointer(shared),
+                    ulPublicDataLen: length(public),
+                    pPublicData: pointer(public),
+                })
+            }
+            Shape::Ctr => {
+                let (bits, block) = (request.number()?, request.array()?);
+                let cb = block.and_then(|block| block.try_into().ok()).ok_or(Error::MechanismParamInvalid)?;
+                Parameter::Counter(CK_AES_CTR_PARAMS { ulCounterBits: bits, cb })
+            }
+            Shape::Gcm => {
+                self.iv = request.array()?.unwrap_or_default().to_vec();
+                self.has_blank_iv = is_blank(&self.iv);
+                let (iv_bits, aad, tag_bits) = (request.number()?, request.array()?, request.number()?);
+                Parameter::Gcm(CK_GCM_PARAMS {
+                    pIv: self.iv.as_mut_ptr(),
+                    ulIvLen: self.iv.len() as CK_ULONG,
+                    ulIvBits: iv_bits,
+                    pAAD: pointer(aad),
+                    ulAADLen: length(aad),
+                    ulTagBits: tag_bits,
+                })
+            }
+            _ => return Err(Error::MechanismInvalid.into()),
+        };
+        Ok(())
+    }
+
+    /// The mechanism for C. It is valid until the mechanism moves.
+    pub fn pointer(&mut self) -> *mut CK_MECHANISM {
+        fn whole<T>(parameter: &mut T) -> (CK_VOID_PTR, usize) {
+            (from_mut(parameter).cast(), size_of::<T>())
+        }
+        let (place, length) = match &mut self.parameter {
+            Parameter::None => (null_mut(), 0),
+            Parameter::Bytes(bytes) => (bytes.as_mut_ptr().cast(), bytes.len()),
+            Parameter::Number(number) => whole(number),
+            Parameter::Pss(parameter) => whole(parameter),
+            Parameter::Oaep(parameter) => whole(parameter),
+            Parameter::Ecdh(parameter) => whole(parameter),
+            Parameter::Counter(parameter) => whole(parameter),
+            Parameter::Gcm(parameter) => whole(parameter),
+        };
+        self.given.as_mut().map_or(null_mut(), |given| {
+            (given.pParameter, given.ulParameterLen) = (place, length as CK_ULONG);
+            given
+        })
+    }
+}
+
+/// A mechanism is no result, but for the IV that a token made. The protocol has no place for it, and nobody could
+/// decrypt without it, so the call fails.
+impl Told for Mechanism {
+    fn tell(&self, _code: CK_RV, exchange: &mut Exchange<'_, '_, '_>) -> Result<()> {
+        if !self.has_blank_iv || is_blank(&self.iv) {
+            return Ok(());
+        }
+        exchange.end_encryption();
+        Err(Error::MechanismParamInvalid.because("a token's IV cannot be sent to a client of p11-kit").into())
+    }
+}

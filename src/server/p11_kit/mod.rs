@@ -1,0 +1,94 @@
+//! The protocol of p11-kit's `p11-kit-client.so`, which every distribution has.
+//!
+//! A connection begins with a byte from each side: the versions that they speak. Then the client sends one request
+//! for each C function that its program calls: the function's number, the signature of the arguments, and the
+//! arguments. `calls` has the table of functions.
+//!
+//! There are three versions, and this server speaks all of them: 0 (p11-kit 0.24), 1 (0.25.0 to 0.25.5) and 2.
+
+mod arguments;
+mod attributes;
+mod calls;
+mod exchange;
+mod mechanisms;
+mod results;
+#[cfg(test)]
+mod tests;
+mod transport;
+mod wire;
+
+use crate::share::Turn;
+use cryptoki_sys::{CK_RV, CKR_CRYPTOKI_NOT_INITIALIZED, CKR_HOST_MEMORY, CKR_OK};
+use std::io::{self, ErrorKind, Write};
+use strongroom_client::transport::stream::Socket;
+use transport::Requests;
+use wire::Writer;
+
+/// The newest version of the protocol that is spoken here.
+const NEWEST: u8 = 2;
+
+/// What C_Initialize and C_Finalize of a client begin and end.
+pub trait Application {
+    fn initialize(&self) -> CK_RV;
+    fn finalize(&self) -> CK_RV;
+    /// Waits until the client may begin a call, which runs until the answer is dropped.
+    fn turn(&self) -> Turn<'_>;
+    /// Hears of each call that returned.
+    fn answered(&self, name: &str, code: CK_RV);
+}
+
+/// Answers one client's calls until it hangs up. `most`: how many bytes a request may have, and the buffers for its
+/// results.
+pub fn serve(stream: &Socket, application: &dyn Application, most: usize) -> io::Result<()> {
+    let most = most.min(wire::TOO_LONG - 1);
+    let mut requests = Requests::new(stream, most);
+    let Some(theirs) = requests.version()? else { return Ok(()) };
+    let version = theirs.min(NEWEST);
+    (&*stream).write_all(&[version])?;
+    let mut client = Client { application, is_initialized: false };
+    let mut answer = Writer::default();
+    while let Some(frame) = requests.next()? {
+        transport::begin(&mut answer);
+        match frame.request {
+            Some(request) => calls::answer(request, &mut answer, &mut client, version, most)
+                .map_err(|_| io::Error::new(ErrorKind::InvalidData, "malformed request"))?,
+            None => {
+                application.answered("", CKR_HOST_MEMORY);
+                calls::refuse(&mut answer, CKR_HOST_MEMORY);
+            }
+        }
+        transport::send(stream, frame.number, &mut answer)?;
+    }
+    Ok(())
+}
+
+/// Ends the application when the connection ends, whatever ends it.
+struct Client<'a> {
+    application: &'a dyn Application,
+    is_initialized: bool,
+}
+
+impl Client<'_> {
+    fn initialize(&mut self) -> CK_RV {
+        let code = self.application.initialize();
+        self.is_initialized |= code == CKR_OK;
+        code
+    }
+
+    fn finalize(&mut self) -> CK_RV {
+        if !self.is_initialized {
+            return CKR_CRYPTOKI_NOT_INITIALIZED;
+        }
+        let code = self.application.finalize();
+        self.is_initialized = code != CKR_OK;
+        code
+    }
+}
+
+impl Drop for Client<'_> {
+    fn drop(&mut self) {
+        if self.is_initialized {
+            self.application.finalize();
+        }
+    }
+}

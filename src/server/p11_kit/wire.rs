@@ -1,0 +1,164 @@
+//! Numbers and byte arrays on the wire. All that is read comes from a stranger, so nothing here trusts a length.
+
+use cryptoki_sys::{CK_RV, CK_ULONG};
+use std::ptr::null_mut;
+use strongroom_base::error::Error;
+use zeroize::{Zeroize, Zeroizing};
+
+/// Why a request is not carried out.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Stop {
+    /// The request breaks the protocol, so nothing that follows can be trusted. The connection ends.
+    Malformed,
+    /// The client gets this return value, and may go on.
+    Refused(CK_RV),
+}
+
+impl From<Error> for Stop {
+    fn from(error: Error) -> Stop {
+        Stop::Refused(error.code())
+    }
+}
+
+pub type Result<T> = std::result::Result<T, Stop>;
+
+/// The length that stands for NULL in place of an array.
+const NULL: u32 = u32::MAX;
+/// p11-kit takes no array of this length or a longer one.
+pub const TOO_LONG: usize = 0x7fff_ffff;
+
+/// What is left of a request.
+#[derive(Clone, Copy)]
+pub struct Reader<'a>(&'a [u8]);
+
+/// An argument that is a pointer with a length. Without bytes, the pointer was NULL.
+pub struct Data<'a> {
+    pub bytes: Option<&'a [u8]>,
+    pub length: CK_ULONG,
+}
+
+impl Data<'_> {
+    /// For functions that only read.
+    pub fn pointer(&self) -> *mut u8 {
+        self.bytes.map_or(null_mut(), |bytes| bytes.as_ptr().cast_mut())
+    }
+}
+
+impl<'a> Reader<'a> {
+    pub fn new(request: &'a [u8]) -> Reader<'a> {
+        Reader(request)
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    fn take(&mut self, count: usize) -> Result<&'a [u8]> {
+        let (taken, rest) = self.0.split_at_checked(count).ok_or(Stop::Malformed)?;
+        self.0 = rest;
+        Ok(taken)
+    }
+
+    fn fixed<const N: usize>(&mut self) -> Result<[u8; N]> {
+        let (taken, rest) = self.0.split_first_chunk().ok_or(Stop::Malformed)?;
+        self.0 = rest;
+        Ok(*taken)
+    }
+
+    pub fn byte(&mut self) -> Result<u8> {
+        self.fixed().map(|[byte]| byte)
+    }
+
+    /// 32 bits: lengths, counts and types.
+    pub fn short(&mut self) -> Result<u32> {
+        self.fixed().map(u32::from_be_bytes)
+    }
+
+    /// 64 bits: a CK_ULONG.
+    pub fn number(&mut self) -> Result<CK_ULONG> {
+        self.fixed().map(|bytes| u64::from_be_bytes(bytes) as CK_ULONG)
+    }
+
+    /// `count` numbers. The count is checked before there is memory for them.
+    pub fn numbers(&mut self, count: u32) -> Result<Vec<CK_ULONG>> {
+        const WIDTH: usize = size_of::<u64>();
+        let bytes = self.take((count as usize).checked_mul(WIDTH).ok_or(Stop::Malformed)?)?;
+        let mut numbers = Reader(bytes);
+        (0..count).map(|_| numbers.number()).collect()
+    }
+
+    /// A length and as many bytes; `None` for NULL.
+    pub fn array(&mut self) -> Result<Option<&'a [u8]>> {
+        match self.short()? {
+            NULL => Ok(None),
+            length => self.take(length as usize).map(Some),
+        }
+    }
+
+    /// An array behind a byte that says whether it is there. Otherwise only its length is.
+    pub fn data(&mut self) -> Result<Data<'a>> {
+        if self.byte()? == 0 {
+            return Ok(Data { bytes: None, length: self.short()? as CK_ULONG });
+        }
+        let bytes = self.array()?;
+        Ok(Data { bytes, length: bytes.map_or(0, <[u8]>::len) as CK_ULONG })
+    }
+}
+
+/// An answer under construction. No copy of it stays behind when its memory grows.
+#[derive(Default)]
+pub struct Writer(Zeroizing<Vec<u8>>);
+
+impl Writer {
+    pub fn bytes(&self) -> &[u8] {
+        &self.0
+    }
+
+    pub fn bytes_mut(&mut self) -> &mut [u8] {
+        &mut self.0
+    }
+
+    /// Wipes what is behind this place.
+    pub fn cut(&mut self, length: usize) {
+        if let Some(rest) = self.0.get_mut(length..) {
+            rest.zeroize();
+            self.0.truncate(length);
+        }
+    }
+
+    /// Gives memory back that only an unusual answer needed.
+    pub fn shrink(&mut self, usual: usize) {
+        if self.0.capacity() > usual {
+            self.0 = Zeroizing::default();
+        }
+    }
+
+    pub fn raw(&mut self, bytes: &[u8]) {
+        const LEAST: usize = 512;
+        let needed = self.0.len() + bytes.len();
+        if needed > self.0.capacity() {
+            let mut larger = Zeroizing::new(Vec::with_capacity(needed.max(2 * self.0.len()).max(LEAST)));
+            larger.extend_from_slice(&self.0);
+            self.0 = larger;
+        }
+        self.0.extend_from_slice(bytes);
+    }
+
+    pub fn byte(&mut self, byte: u8) {
+        self.raw(&[byte]);
+    }
+
+    /// A length, a count or a type. Those of this server fit.
+    pub fn short(&mut self, number: usize) {
+        self.raw(&(number as u32).to_be_bytes());
+    }
+
+    pub fn number(&mut self, number: CK_ULONG) {
+        self.raw(&number.to_be_bytes());
+    }
+
+    pub fn array(&mut self, bytes: Option<&[u8]>) {
+        self.short(bytes.map_or(NULL as usize, <[u8]>::len));
+        self.raw(bytes.unwrap_or_default());
+    }
+}

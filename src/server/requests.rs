@@ -1,0 +1,150 @@
+//! Executes the requests of one connection of our own library (docs/protocol.md): C functions, and the protocol's own requests.
+
+use super::callers::Caller;
+use super::clients::Admitted;
+use super::reasons;
+use cryptoki_sys::{CK_RV, CKR_OK};
+use std::path::PathBuf;
+use strongroom_base::error::{Error, Result, with_reasons};
+use strongroom_client::pkcs11::function::Function;
+use strongroom_client::pkcs11::response::{SealedObject, Trailer};
+use strongroom_client::protocol::{Request, Writer};
+use strongroom_pkcs11::remote::answer;
+use strongroom_token::session::application::Application;
+use strongroom_token::{Sealed, Token, boot_id, numbered};
+
+pub struct Executor<'a> {
+    application: &'a Application<'static>,
+    client: &'a Admitted<'a>,
+    /// What sealed session objects are bound to.
+    scope: Vec<u8>,
+    /// The last request logged in, or set a new PIN.
+    has_proved_pin: bool,
+    /// The files of the logins that are kept for this connection.
+    pub kept: Vec<PathBuf>,
+}
+
+/// An enrolled client's objects open until it is revoked, and those of a Unix account until the machine restarts.
+fn scope(caller: &Caller) -> Vec<u8> {
+    match &caller.enrolled {
+        Some(enrolled) => [b"client ", enrolled.client.secret()].concat(),
+        None => {
+            [&b"account "[..], &boot_id().unwrap_or_default(), caller.account.to_string().as_bytes()].concat()
+        }
+    }
+}
+
+impl<'a> Executor<'a> {
+    pub fn new(application: &'a Application<'static>, client: &'a Admitted<'a>) -> Executor<'a> {
+        Executor {
+            application,
+            client,
+            scope: scope(client.caller()),
+            has_proved_pin: false,
+            kept: Vec::new(),
+        }
+    }
+
+    /// Writes the response to a request, and returns its return value. `HostMemory` if it was not executed, and nothing written.
+    pub fn execute(&mut self, request: &Request<'_>, response: &mut Writer) -> Result<CK_RV> {
+        use Function::*;
+        let has_proved_pin = std::mem::take(&mut self.has_proved_pin);
+        let Some(function) = Function::named(request.name) else {
+            return Ok(response.refuse(Error::FunctionNotSupported));
+        };
+        let (executed, reasons) = with_reasons(|| match function {
+            KeepLogin | RestoreLogin | RestoreObject | CatchUp => {
+                (Ok(self.execute_own(function, request, has_proved_pin, response)), Vec::new())
+            }
+            _ => {
+                numbered::carry_out(request, || self.application.run(|| answer(function, request, response)))
+            }
+        });
+        let (code, created) = (executed.0?, executed.1);
+        self.has_proved_pin =
+            code == CKR_OK && matches!(function, C_Login | C_LoginUser | C_SetPIN | C_InitPIN);
+        if request.wants_trailer {
+            let session = request.words.first().copied().unwrap_or_default();
+            let library = self.application.library();
+            let changed = match function {
+                _ if code != CKR_OK => Vec::new(),
+                C_SetAttributeValue => request.words[1..2].to_vec(),
+                // A new PIN may have given the user new keys.
+                KeepLogin => library.private_session_objects(session).unwrap_or_default(),
+                _ => created,
+            };
+            let sealed = self.seal(session, &changed);
+            let objects = sealed.iter().map(|one| SealedObject {
+                handle: one.handle,
+                is_private: one.is_private,
+                sealed: &one.bytes,
+            });
+            let status =
+                function.affects_operations(&request.words).then(|| library.operation_status(session));
+            let reasons =
+                if code == CKR_OK { Vec::new() } else { reasons::for_caller(self.client.caller(), &reasons) };
+            Trailer { status, objects: objects.collect(), reasons }.write(response);
+        }
+        Ok(code)
+    }
+
+    /// Seals those of these objects that are session objects. One that cannot be sealed is reported without content: it exists
+    /// here, and cannot be restored elsewhere.
+    fn seal(&self, session: u64, handles: &[u64]) -> Vec<Sealed> {
+        let seal = |&handle| {
+            let unsealed = |_| Some(Sealed { handle, is_private: false, bytes: Vec::new() });
+            self.application.library().seal_object(session, &self.scope, handle).unwrap_or_else(unsealed)
+        };
+        handles.iter().filter_map(seal).collect()
+    }
+
+    fn execute_own(
+        &mut self,
+        function: Function,
+        request: &Request<'_>,
+        has_proved_pin: bool,
+        response: &mut Writer,
+    ) -> CK_RV {
+        let library = self.application.library();
+        let word = |index: usize| request.words.get(index).copied().unwrap_or_default();
+        let input = request.first_content().unwrap_or_default();
+        let client = self.client.caller().enrolled.as_ref().map(|enrolled| &enrolled.client);
+        let output = match function {
+            Function::KeepLogin if !has_proved_pin => Err(Error::UserNotLoggedIn),
+            Function::KeepLogin => library.keep_login(word(0), |token, login| match client {
+                Some(client) => token.ticket(login, client).map(Some),
+                None => {
+                    let (secret, file) = token.keep_login(login)?;
+                    self.kept.push(file);
+                    Ok(Some(secret))
+                }
+            }),
+            Function::RestoreLogin => {
+                let max_age = self.client.login_time();
+                let prove = |token: &Token| match client {
+                    Some(client) => token.log_in_by_ticket(input, client, max_age),
+                    None => token.log_in_again(input, max_age),
+                };
+                library.log_in_again(word(0), word(1), prove).map(|()| None)
+            }
+            Function::RestoreObject => {
+                library.restore_object(word(0), &self.scope, word(1), input).map(|()| None)
+            }
+            Function::CatchUp => {
+                library.token(word(0)).and_then(|token| token.catch_up(input)).map(|()| None)
+            }
+            _ => Err(Error::FunctionNotSupported),
+        };
+        let output = match output {
+            Ok(output) => output,
+            Err(error) => return response.refuse(error),
+        };
+        response.word(CKR_OK);
+        response.count(output.iter().len());
+        if let Some(secret) = output {
+            response.word(0);
+            response.bytes(&secret);
+        }
+        CKR_OK
+    }
+}

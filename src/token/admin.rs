@@ -1,0 +1,178 @@
+//! A session on a token of this process: for the command where the token's file is, and for a client at a service.
+
+mod calls;
+
+use crate::session::{Library, Output};
+use crate::store::make_file;
+use crate::token::cluster::majority::{Way, way};
+use crate::token::{Access, Login, Token};
+use cryptoki_sys::CKU_CONTEXT_SPECIFIC;
+use std::cell::OnceCell;
+use std::fs::{File, OpenOptions};
+use std::os::unix::fs::MetadataExt;
+use std::sync::Arc;
+use strongroom_base::error::{Error, Result};
+use strongroom_crypto::Secret;
+use strongroom_crypto::guarded::heap;
+use strongroom_model::Purpose;
+use strongroom_model::mechanism::{Mechanism, Params};
+use strongroom_model::object::Template;
+use strongroom_model::token::{Handle, Role};
+use strongroom_model::token::{Hosts, Rules, User};
+
+pub struct LocalSession {
+    library: &'static Library,
+    slot: u64,
+    /// Opened when it is first needed: a token without a file has an `info`, but no session.
+    session: OnceCell<u64>,
+    /// How many objects one part of a list may have.
+    page: usize,
+}
+
+impl LocalSession {
+    pub fn new(library: &'static Library, slot: u64, page: usize) -> LocalSession {
+        LocalSession { library, slot, session: OnceCell::new(), page }
+    }
+
+    fn token(&self) -> Result<&'static Token> {
+        self.library.token(self.slot)
+    }
+
+    /// The session's handle.
+    pub fn session(&self) -> Result<u64> {
+        if let Some(session) = self.session.get() {
+            return Ok(*session);
+        }
+        let session = self.library.open_session(self.slot, true)?;
+        Ok(*self.session.get_or_init(|| session))
+    }
+
+    pub fn current_login(&self) -> Result<Option<Arc<Login>>> {
+        self.library.logged_in(self.slot)
+    }
+
+    /// Does something as the user who is logged in.
+    fn run<T>(&self, work: impl FnOnce(&Token, Access<'_>) -> Result<T>) -> Result<T> {
+        let (session, login) = (self.session()?, self.current_login()?);
+        work(self.token()?, Access { login: login.as_ref(), write: true, session })
+    }
+
+    fn confirm(&self, password: &[u8]) -> Result<()> {
+        let login = self.current_login()?.ok_or(Error::UserNotLoggedIn)?;
+        // With the name in front, a colon in a password belongs to the password.
+        let pin = Secret::from([login.name.as_bytes(), b":", password].concat());
+        self.library.login(self.session()?, CKU_CONTEXT_SPECIFIC, None, &pin)
+    }
+
+    fn rules(&self) -> Result<Rules> {
+        let config = self.token()?.config();
+        Ok(Rules { max_failures: config.max_failures, token_ivs: config.token_ivs })
+    }
+
+    fn user(&self, name: &str) -> Result<Option<User>> {
+        let token = self.token()?;
+        if !token.admits(name) {
+            return Ok(None);
+        }
+        Ok(token.user(name)?.map(|user| User { name: user.name, role: user.role }))
+    }
+
+    /// The users as whom this client may log in, by name.
+    fn admitted(&self) -> Result<Vec<User>> {
+        let token = self.token()?;
+        let users = token.users()?.into_iter().filter(|user| token.admits(&user.name));
+        Ok(users.map(|user| User { name: user.name, role: user.role }).collect())
+    }
+
+    fn usual_user(&self, role: Role) -> Result<Option<String>> {
+        let config = self.token()?.config();
+        let default = if role == Role::Officer { &config.default_officer } else { &config.default_user };
+        if self.user(default)?.is_some() {
+            return Ok(Some(default.clone()));
+        }
+        let mut others = self.admitted()?.into_iter().filter(|user| user.role == role).map(|user| user.name);
+        let (first, second) = (others.next(), others.next());
+        let default =
+            Some(default.clone()).filter(|default| self.token().is_ok_and(|token| token.admits(default)));
+        Ok(if second.is_none() { first.or(default) } else { default.or(first) })
+    }
+
+    /// Makes objects, unless one of `absent` is there already. Another import waits meanwhile, so that two imports of
+    /// one file make one key.
+    fn unless_there<T>(&self, absent: &[Template], make: impl FnOnce() -> Result<T>) -> Result<Option<T>> {
+        // Without a login nothing is made, and nobody has to wait.
+        let waits = !absent.is_empty() && self.current_login()?.is_some();
+        let _alone = if waits { Some(alone(self.token()?)?) } else { None };
+        for template in absent {
+            if !self.run(|token, access| token.find(access, template))?.is_empty() {
+                return Ok(None);
+            }
+        }
+        make().map(Some)
+    }
+
+    /// The result of a call that is first asked for its length.
+    fn filled(&self, work: impl Fn(&mut Output<'_>) -> Result<()>) -> Result<Vec<u8>> {
+        let mut length = Output { buffer: None, length: 0 };
+        work(&mut length)?;
+        heap::room_for(length.length)?;
+        let mut result = vec![0; length.length];
+        let mut output = Output { buffer: Some(&mut result), length: 0 };
+        work(&mut output)?;
+        let length = output.length;
+        result.truncate(length);
+        Ok(result)
+    }
+
+    fn update(&self, purpose: Purpose, part: &[u8]) -> Result<Vec<u8>> {
+        let session = self.session()?;
+        // These give no result before the end, so there is no length to ask for.
+        if matches!(purpose, Purpose::Digest | Purpose::Sign) {
+            let mut nothing = Output { buffer: None, length: 0 };
+            return self.library.update(session, purpose, part, &mut nothing).map(|()| Vec::new());
+        }
+        self.filled(|output| self.library.update(session, purpose, part, output))
+    }
+
+    fn start(
+        &self,
+        purpose: Purpose,
+        mechanism: &'static Mechanism,
+        mut params: Params,
+        key: Option<Handle>,
+    ) -> Result<Option<Vec<u8>>> {
+        let (library, session) = (self.library, self.session()?);
+        let iv = match (purpose, key) {
+            (Purpose::Encrypt, Some(_)) => library.make_iv(session, &mut params)?,
+            _ => None,
+        };
+        library.start(session, purpose, mechanism, &mut params, key)?;
+        Ok(iv.map(Vec::from))
+    }
+}
+
+/// This host, and the others that have the token.
+pub fn hosts_of(token: &Token) -> Result<Hosts> {
+    let own = token.appliance()?.ok_or(Error::TokenNotRecognized)?;
+    let (this, others): (Vec<_>, _) = token.members()?.into_iter().partition(|member| member.id == own.id);
+    Ok(Hosts {
+        name: this.into_iter().map(|member| member.name).collect(),
+        is_cut_off: matches!(way(token.path()), Way::Shut(_)),
+        keys: [own.public].into_iter().chain(others.iter().map(|member| member.signs)).collect(),
+    })
+}
+
+/// Locks out other imports on this host. Dropping the file releases the lock, and so does the kernel when the process
+/// dies.
+fn alone(token: &Token) -> Result<File> {
+    let path = token.path().with_extension("import-lock");
+    // Every user who may write the token's file may import into it.
+    let mode = std::fs::metadata(token.path()).map_or(0o600, |file| file.mode() & 0o666);
+    // Fails if there is one, which is opened then.
+    let _ = make_file(&path, mode, Some(token.path()));
+    let file = OpenOptions::new().write(true).open(&path);
+    file.or_else(|_| File::open(&path)).and_then(|file| file.lock().map(|()| file)).map_err(|error| {
+        let why = "imports need a folder that this user can write to";
+        Error::TokenWriteProtected.because(format_args!("{}: {error}; {why}", path.display()))
+    })
+}

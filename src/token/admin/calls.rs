@@ -1,0 +1,243 @@
+//! The typed calls, carried out on a token in this process. `strongroom_client::admin` documents each.
+
+use super::{LocalSession, hosts_of};
+use crate::session::{KeyToWrap, NewKey};
+use cryptoki_sys::{CKU_SO, CKU_USER};
+use strongroom_base::error::Result;
+use strongroom_client::admin::{Backend, Calls};
+use strongroom_crypto::Secret;
+use strongroom_model::mechanism::{Mechanism, Params};
+use strongroom_model::object::{AttributeType, Template};
+use strongroom_model::token::{Answers, Handle, Hosts, Info, Page, Role, Rotated, Rules, User};
+use strongroom_model::{Id, Purpose};
+
+impl Backend for LocalSession {
+    fn handle(&self) -> Result<u64> {
+        self.session()
+    }
+}
+
+impl Calls for LocalSession {
+    fn info(&self) -> Result<Info> {
+        self.token()?.info()
+    }
+
+    fn rules(&self) -> Result<Rules> {
+        LocalSession::rules(self)
+    }
+
+    fn hosts(&self) -> Result<Hosts> {
+        hosts_of(self.token()?)
+    }
+
+    fn user(&self, name: String) -> Result<Option<User>> {
+        LocalSession::user(self, &name)
+    }
+
+    fn usual_user(&self, role: Role) -> Result<Option<String>> {
+        LocalSession::usual_user(self, role)
+    }
+
+    fn has_others(&self, name: String, role: Role) -> Result<bool> {
+        Ok(self.admitted()?.iter().any(|user| user.role == role && user.name != name))
+    }
+
+    fn logged_in(&self) -> Result<Option<User>> {
+        Ok(self.current_login()?.map(|login| User { name: login.name.clone(), role: login.role }))
+    }
+
+    fn login(&self, role: Role, name: String, password: Secret) -> Result<()> {
+        let kind = if role == Role::Officer { CKU_SO } else { CKU_USER };
+        self.library.login(self.session()?, kind, Some(&name), &password)
+    }
+
+    fn confirm(&self, password: Secret) -> Result<()> {
+        LocalSession::confirm(self, &password)
+    }
+
+    fn logout(&self) -> Result<()> {
+        self.library.logout(self.session()?)
+    }
+
+    fn find(&self, template: Template) -> Result<Vec<Handle>> {
+        self.run(|token, access| token.find(access, &template))
+    }
+
+    fn attributes(&self, object: Handle, kinds: Vec<AttributeType>) -> Result<Answers> {
+        self.run(|token, access| token.attributes(access, object, &kinds))
+    }
+
+    fn page(&self, template: Template, kinds: Vec<AttributeType>, after: Id, most: usize) -> Result<Page> {
+        self.run(|token, access| token.list(access, &template, &kinds, (after, most.min(self.page))))
+    }
+
+    fn modify(&self, object: Handle, changes: Template) -> Result<()> {
+        self.run(|token, access| token.modify(access, object, changes))
+    }
+
+    fn create(&self, objects: Vec<Template>, absent: Vec<Template>) -> Result<Option<Vec<Handle>>> {
+        self.unless_there(&absent, || self.library.create_objects(self.session()?, objects))
+    }
+
+    fn destroy(&self, objects: Vec<Handle>) -> Result<()> {
+        self.run(|token, access| token.destroy_all(access, &objects))
+    }
+
+    fn generate_key(&self, mechanism: &'static Mechanism, template: Template) -> Result<Handle> {
+        self.library.generate_key(self.session()?, mechanism, Params::None, template)
+    }
+
+    fn generate_key_pair(
+        &self,
+        mechanism: &'static Mechanism,
+        public: Template,
+        private: Template,
+    ) -> Result<(Handle, Handle)> {
+        self.library.generate_key_pair(self.session()?, mechanism, Params::None, public, private)
+    }
+
+    fn wrap_key(
+        &self,
+        mechanism: &'static Mechanism,
+        params: Params,
+        wrapping: Handle,
+        key: Handle,
+    ) -> Result<Vec<u8>> {
+        let session = self.session()?;
+        self.filled(|output| {
+            self.library
+                .wrap_key(session, KeyToWrap { mechanism, by: wrapping, key }, params.clone(), output)
+                .map(drop)
+        })
+    }
+
+    fn unwrap_key(
+        &self,
+        mechanism: &'static Mechanism,
+        params: Params,
+        unwrapping: Handle,
+        wrapped: Vec<u8>,
+        template: Template,
+        absent: Vec<Template>,
+    ) -> Result<Option<Handle>> {
+        self.unless_there(&absent, || {
+            self.library.unwrap_key(
+                self.session()?,
+                NewKey { mechanism, params, template },
+                unwrapping,
+                &wrapped,
+            )
+        })
+    }
+
+    fn share(&self, key: Handle, names: Vec<String>) -> Result<()> {
+        self.run(|token, access| token.share(access, key, &names))
+    }
+
+    fn unshare(&self, key: Handle, names: Vec<String>) -> Result<()> {
+        self.run(|token, access| token.unshare(access, key, &names))
+    }
+
+    fn transfer(&self, key: Handle, to: String) -> Result<()> {
+        self.run(|token, access| token.transfer(access, key, &to))
+    }
+
+    fn trust(&self, key: Id, trusted: bool) -> Result<()> {
+        self.run(|token, access| token.trust(access, key, trusted))
+    }
+
+    fn public_halves(&self, key: Handle) -> Result<Vec<Handle>> {
+        self.run(|token, access| token.public_halves_of(access, key))
+    }
+
+    fn versions(&self, key: Handle) -> Result<Vec<Handle>> {
+        self.run(|token, access| token.versions(access, key))
+    }
+
+    fn meant_versions(&self, key: Handle) -> Result<Vec<Handle>> {
+        self.run(|token, access| token.meant_versions(access, key))
+    }
+
+    fn change_one_version(&self) -> Result<()> {
+        self.run(|token, access| {
+            token.change_one_version(access.session);
+            Ok(())
+        })
+    }
+
+    fn predecessor(&self, key: Handle) -> Result<Option<Handle>> {
+        self.run(|token, access| token.predecessor(access, key))
+    }
+
+    fn successor(&self, key: Handle) -> Result<Option<Handle>> {
+        self.run(|token, access| token.successor(access, key))
+    }
+
+    fn is_certified(&self, key: Handle) -> Result<bool> {
+        self.run(|token, access| token.is_certified(access, key))
+    }
+
+    fn checks_certificate_dates(&self) -> Result<()> {
+        self.token().map(drop)
+    }
+
+    fn rotate(&self, key: Handle) -> Result<Rotated> {
+        self.run(|token, access| token.rotate(access, key))
+    }
+
+    fn rotate_routinely(&self, key: Handle) -> Result<Rotated> {
+        self.run(|token, access| token.rotate_routinely(access, key))
+    }
+
+    fn prepare_rotation(&self, key: Handle) -> Result<Rotated> {
+        self.run(|token, access| token.prepare_rotation(access, key))
+    }
+
+    fn finish_rotation(&self, key: Handle) -> Result<Rotated> {
+        self.run(|token, access| token.finish_rotation(access, key))
+    }
+
+    fn start(
+        &self,
+        purpose: Purpose,
+        mechanism: &'static Mechanism,
+        params: Params,
+        key: Option<Handle>,
+    ) -> Result<Option<Vec<u8>>> {
+        LocalSession::start(self, purpose, mechanism, params, key)
+    }
+
+    fn one_shot(&self, purpose: Purpose, data: Vec<u8>) -> Result<Vec<u8>> {
+        let session = self.session()?;
+        self.filled(|output| self.library.one_shot(session, purpose, &data, output))
+    }
+
+    fn update(&self, purpose: Purpose, part: Vec<u8>) -> Result<Vec<u8>> {
+        LocalSession::update(self, purpose, &part)
+    }
+
+    fn check(&self, part: Vec<u8>, is_tag: bool) -> Result<()> {
+        self.library.check(self.session()?, &part, is_tag)
+    }
+
+    fn end(&self, purpose: Purpose) -> Result<Vec<u8>> {
+        let session = self.session()?;
+        self.filled(|output| self.library.finish(session, purpose, output))
+    }
+
+    fn verify_whole(&self, data: Vec<u8>, signature: Vec<u8>) -> Result<()> {
+        self.library.verify(self.session()?, &data, &signature)
+    }
+
+    fn verify_update(&self, part: Vec<u8>) -> Result<()> {
+        self.library.verify_update(self.session()?, Purpose::Verify, &part)
+    }
+
+    fn verify_end(&self, signature: Vec<u8>) -> Result<()> {
+        self.library.verify_final(self.session()?, &signature)
+    }
+
+    fn is_own(&self, object: Handle) -> Result<bool> {
+        self.run(|token, access| token.is_own(access, object))
+    }
+}

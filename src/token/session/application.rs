@@ -1,0 +1,160 @@
+//! Applications that share the tokens of one process, as the clients of a service do. Each is an application in
+//! PKCS#11's sense: its sessions, login, session objects and handles are invisible to the others.
+//!
+//! The program that loads the library is no such application: `library.rs` has its one [`Library`]. A process has
+//! either that or these.
+
+use super::library::Library;
+use super::slot::Slot;
+use crate::token::cluster::sync::cluster_sync;
+use crate::token::{Login, Token};
+use std::sync::atomic::{AtomicU64, Ordering};
+use strongroom_base::error::{Error, Result};
+use strongroom_base::lock::{Mutex, Rank};
+use strongroom_model::config::SlotConfig;
+
+/// The tokens that applications share.
+pub struct Host {
+    tokens: Vec<Token>,
+    /// The libraries of all applications. None is ever freed, because its sessions point to it.
+    all: Mutex<Vec<&'static Library>>,
+    /// Those whose application ended.
+    free: Mutex<Vec<&'static Library>>,
+}
+
+/// One application. It ends when this is dropped.
+pub struct Application<'a> {
+    host: &'a Host,
+    library: &'static Library,
+    /// The slots that it may not reach. The library's next application has them again.
+    hidden: Vec<&'static Slot>,
+}
+
+impl Host {
+    /// `CryptokiAlreadyInitialized` if this process uses the library itself: all calls would be its own.
+    pub fn new(slots: Vec<SlotConfig>) -> Result<Host> {
+        if Library::any().is_open() {
+            return Err(Error::CryptokiAlreadyInitialized);
+        }
+        let tokens: Vec<_> =
+            slots.into_iter().map(|slot| Token::new(slot).carried_by(cluster_sync())).collect();
+        tokens.iter().for_each(|token| token.tidy_kept(None));
+        let none = || Mutex::new(Rank::Leaf, Vec::new());
+        Ok(Host { tokens, all: none(), free: none() })
+    }
+
+    /// Ends the logins of applications for which `ends` answers true. Answers how many.
+    pub fn end_logins(&self, ends: &dyn Fn(&Login) -> bool) -> usize {
+        let all = self.all.lock().clone();
+        all.into_iter().map(|library| library.end_logins(ends)).sum()
+    }
+
+    /// Ends the logins of a user in all programs and on all hosts. Returns how many there were at this service.
+    pub fn log_out(&self, name: &str) -> Result<usize> {
+        // First, because a login that has ended cannot be kept any more.
+        let ended = self.end_logins(&|login| login.name == name);
+        for token in &self.tokens {
+            let Ok(Some(user)) = token.user(name) else { continue };
+            match token.log_out_everywhere(user.id) {
+                // Without clients there are no tickets, so no login at this service can be restored.
+                Err(error) if token.client_ids()?.is_empty() => log::warn!(
+                    "the logout of {name} cannot be stored ({error}): programs that open the token's file stay logged in"
+                ),
+                stored => stored?,
+            }
+        }
+        Ok(ended)
+    }
+
+    pub fn tokens(&self) -> &[Token] {
+        &self.tokens
+    }
+
+    /// A new application, not initialised yet.
+    pub fn application(&self) -> Result<Application<'_>> {
+        /// Far from the numbers that forks give ([`Library::era`]).
+        static ERAS: AtomicU64 = AtomicU64::new(1 << 32);
+        let free = self.free.lock().pop();
+        let library = match free {
+            Some(library) => library,
+            None => self.library(ERAS.fetch_add(1, Ordering::Relaxed))?,
+        };
+        Ok(Application { host: self, library, hidden: Vec::new() })
+    }
+
+    fn library(&self, era: u64) -> Result<&'static Library> {
+        let tokens: Vec<_> = self.tokens.iter().map(Token::for_another).collect::<Result<_>>()?;
+        let library: &'static Library = Box::leak(Box::new(Library::closed(era)));
+        let slot = |token: Token| &*Box::leak(Box::new(Slot::of(token)));
+        *library.slots.write() = tokens.into_iter().map(slot).collect();
+        self.all.lock().push(library);
+        Ok(library)
+    }
+}
+
+impl Application<'_> {
+    /// The application's sessions and login.
+    pub fn library(&self) -> &'static Library {
+        self.library
+    }
+
+    /// Runs `work` as a call of this application.
+    pub fn run<T>(&self, work: impl FnOnce() -> T) -> T {
+        self.library.run(work)
+    }
+
+    /// From now on, this application has one slot only.
+    pub fn confine_to(&mut self, id: u64) {
+        self.hidden.extend(self.library.slots.write().extract_if(.., |slot| slot.id != id));
+    }
+
+    /// From now on, this application may log in as these people only. Nobody in the list: as anybody.
+    pub fn admit_only(&self, people: &[String]) {
+        self.library.slots.read().iter().for_each(|slot| slot.token.admit_only(people));
+    }
+
+    /// The client could also write the tokens' files itself.
+    pub fn is_of_the_house(&self) {
+        self.library.slots.read().iter().for_each(|slot| slot.token.is_of_the_house());
+    }
+
+    /// C_Initialize.
+    pub fn initialize(&self) -> Result<()> {
+        if self.library.is_open() {
+            return Err(Error::CryptokiAlreadyInitialized);
+        }
+        self.library.set_open(true);
+        Ok(())
+    }
+
+    /// C_Finalize: closes the sessions, and wipes what they and the login had in memory.
+    pub fn finalize(&self) -> Result<()> {
+        if !self.library.is_open() {
+            return Err(Error::CryptokiNotInitialized);
+        }
+        self.end();
+        Ok(())
+    }
+
+    fn end(&self) {
+        self.library.set_open(false);
+        self.library.sessions.clear();
+        self.library.slots.read().iter().for_each(|slot| slot.change_hands());
+    }
+}
+
+impl Drop for Application<'_> {
+    fn drop(&mut self) {
+        // Also if the client never called C_Initialize: the next one must not have its rights.
+        self.end();
+        {
+            let mut slots = self.library.slots.write();
+            slots.append(&mut self.hidden);
+            slots.sort_by_key(|slot| slot.id);
+        }
+        self.host.free.lock().push(self.library);
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,225 @@
+//! Two applications over one token in one process: what one does reaches the other only through the token's file.
+
+use super::*;
+use crate::session::Output;
+use crate::token::Access;
+use cryptoki_sys::*;
+use strongroom_base::error::Result;
+use strongroom_model::Purpose;
+use strongroom_model::mechanism::{Params, find};
+use strongroom_model::object::{Template, Value};
+use strongroom_model::token::Role;
+
+const OFFICER: &[u8] = b"officer-1";
+const PIN: &[u8] = b"pw-user";
+
+/// A host with a token that has a user, in a folder of its own.
+fn host() -> (tempfile::TempDir, Host) {
+    let folder = tempfile::tempdir().unwrap();
+    let host = Host::new(vec![SlotConfig::for_test(folder.path())]).unwrap();
+    let maker = opened(&host);
+    let refused = maker.run(|| Library::current().unwrap().init_token(0, OFFICER, "a client's"));
+    assert_eq!(refused, Err(Error::ActionProhibited));
+    maker.is_of_the_house();
+    maker.run(|| {
+        let library = Library::current().unwrap();
+        library.init_token(0, OFFICER, "shared").unwrap();
+        let session = library.open_session(0, true).unwrap();
+        library.login(session, CKU_SO, None, OFFICER).unwrap();
+        library.init_pin(session, PIN).unwrap();
+    });
+    drop(maker);
+    (folder, host)
+}
+
+fn opened(host: &Host) -> Application<'_> {
+    let application = host.application().unwrap();
+    application.initialize().unwrap();
+    application
+}
+
+/// Makes a call of an application.
+fn call<T>(application: &Application<'_>, work: impl FnOnce(&'static Library) -> T) -> T {
+    application.run(|| work(Library::current().unwrap()))
+}
+
+fn session(application: &Application<'_>) -> u64 {
+    call(application, |library| library.open_session(0, true).unwrap())
+}
+
+fn log_in(application: &Application<'_>, session: u64) {
+    call(application, |library| library.login(session, CKU_USER, None, PIN).unwrap());
+}
+
+fn new_key(application: &Application<'_>, session: u64, more: Template) -> Result<u64> {
+    let template = [vec![(CKA_VALUE_LEN, Value::Ulong(32))], more].concat();
+    let row = find(CKM_AES_KEY_GEN).unwrap();
+    call(application, |library| library.generate_key(session, row, Params::None, template))
+}
+
+fn found(application: &Application<'_>, session: u64) -> Vec<u64> {
+    let secret = vec![(CKA_CLASS, Value::Ulong(CKO_SECRET_KEY))];
+    call(application, |library| {
+        library.find_init(session, secret).unwrap();
+        let found = library.find(session, 100).unwrap();
+        library.find_final(session).unwrap();
+        found
+    })
+}
+
+fn can_encrypt(application: &Application<'_>, session: u64, key: u64) -> Result<()> {
+    let row = find(CKM_AES_ECB).unwrap();
+    call(application, |library| {
+        library.start(session, Purpose::Encrypt, row, &mut Params::None, Some(key))?;
+        library.stop(session, Purpose::Encrypt)
+    })
+}
+
+#[test]
+fn logins_sessions_and_their_objects_are_one_applications() {
+    let (_folder, host) = host();
+    let (first, second) = (opened(&host), opened(&host));
+    let (one, other) = (session(&first), session(&second));
+    log_in(&first, one);
+    let logged_in = |application| call(application, |library| library.logged_in(0).unwrap().is_some());
+    assert!(logged_in(&first) && !logged_in(&second));
+
+    let key = new_key(&first, one, vec![]).unwrap();
+    assert_eq!(found(&first, one), [key]);
+    assert_eq!(new_key(&second, other, vec![]).err(), Some(Error::UserNotLoggedIn));
+    log_in(&second, other);
+    assert!(found(&second, other).is_empty(), "the same user, and still another's session object");
+    assert_eq!(can_encrypt(&second, other, key).err(), Some(Error::KeyHandleInvalid));
+    // A number that only the first application has.
+    let more = session(&first);
+    assert_eq!(can_encrypt(&second, more, key).err(), Some(Error::SessionHandleInvalid));
+
+    let own = new_key(&second, other, vec![]).unwrap();
+    let generation = || second.library.slots.read()[0].token.generation();
+    let before = generation();
+    call(&first, |library| library.logout(one).unwrap());
+    assert_eq!(can_encrypt(&first, one, key).err(), Some(Error::KeyHandleInvalid));
+    assert_eq!((can_encrypt(&second, other, own), generation()), (Ok(()), before));
+
+    call(&first, |library| library.close_all_sessions(0).unwrap());
+    assert_eq!(can_encrypt(&second, other, own), Ok(()));
+    drop(first);
+    assert_eq!(can_encrypt(&second, other, own), Ok(()));
+}
+
+#[test]
+fn what_is_on_the_token_is_everybodys() {
+    let (_folder, host) = host();
+    let (first, second) = (opened(&host), opened(&host));
+    let (one, other) = (session(&first), session(&second));
+    log_in(&first, one);
+    log_in(&second, other);
+    let key = new_key(&first, one, vec![(CKA_TOKEN, Value::Bool(true))]).unwrap();
+    let seen = found(&second, other);
+    assert_eq!((seen.len(), can_encrypt(&second, other, seen[0])), (1, Ok(())));
+    call(&first, |library| library.destroy_object(one, key).unwrap());
+    assert!(found(&second, other).is_empty());
+    assert_eq!(can_encrypt(&second, other, seen[0]).err(), Some(Error::KeyHandleInvalid));
+
+    // A new token takes the place of the old one, under the second application.
+    first.is_of_the_house();
+    new_key(&first, one, vec![(CKA_TOKEN, Value::Bool(true))]).unwrap();
+    let old = found(&second, other)[0];
+    call(&first, |library| {
+        library.close_all_sessions(0).unwrap();
+        library.init_token(0, OFFICER, "new").unwrap();
+    });
+    assert!(found(&second, other).is_empty());
+    assert!(can_encrypt(&second, other, old).is_err());
+    assert!(call(&second, |library| library.logged_in(0).unwrap()).is_none(), "the user is gone");
+}
+
+#[test]
+fn a_saved_operation_continues_only_where_it_was_saved() {
+    let (_folder, host) = host();
+    let (first, second) = (opened(&host), opened(&host));
+    let (one, other) = (session(&first), session(&second));
+    let mut room = [0; 1024];
+    let saved = call(&first, |library| {
+        let digest = find(CKM_SHA256).unwrap();
+        library.start(one, Purpose::Digest, digest, &mut Params::None, None).unwrap();
+        let mut output = Output { buffer: Some(&mut room), length: 0 };
+        library.save_state(one, &mut output).unwrap();
+        output.length
+    });
+    let restore = |application, session| {
+        call(application, |library: &Library| library.restore_state(session, &room[..saved], 0, 0))
+    };
+    assert_eq!(restore(&second, other).err(), Some(Error::SavedStateInvalid));
+    assert_eq!(restore(&first, one), Ok(()));
+}
+
+#[test]
+fn an_application_that_ended_leaves_room_for_the_next() {
+    let (_folder, host) = host();
+    let first = opened(&host);
+    let one = session(&first);
+    log_in(&first, one);
+    let key = new_key(&first, one, vec![]).unwrap();
+    let library = std::ptr::from_ref(first.library);
+    drop(first);
+    let second = host.application().unwrap();
+    assert!(std::ptr::eq(second.library, library));
+    assert_eq!(second.run(|| Library::current().err()), Some(Error::CryptokiNotInitialized));
+    second.initialize().unwrap();
+    assert_eq!(second.initialize().err(), Some(Error::CryptokiAlreadyInitialized));
+    assert_eq!(can_encrypt(&second, one, key).err(), Some(Error::SessionHandleInvalid));
+    let other = session(&second);
+    assert!(found(&second, other).is_empty());
+    assert!(call(&second, |library| library.logged_in(0).unwrap()).is_none());
+    log_in(&second, other);
+    assert_ne!(new_key(&second, other, vec![]), Ok(key), "an old handle never becomes another key");
+    assert!(size_of::<Library>() < 1024, "a thousand clients have one each");
+}
+
+/// Threat model, "A service": the program's account, without a PIN
+#[test]
+fn an_application_is_only_whom_it_may_be() {
+    let (_folder, host) = host();
+    let officer = opened(&host);
+    let here = session(&officer);
+    call(&officer, |library| library.login(here, CKU_SO, None, OFFICER).unwrap());
+    officer.run(|| {
+        let library = Library::current().unwrap();
+        let (token, login) = (library.token(0).unwrap(), library.logged_in(0).unwrap());
+        let access = Access { login: login.as_ref(), write: true, session: here };
+        token.create_user(access, "web", Role::User, b"pw-web").unwrap();
+    });
+    let client = opened(&host);
+    client.admit_only(&["web".into()]);
+    let there = session(&client);
+    let log_in = |name, pin: &[u8]| call(&client, |library| library.login(there, CKU_USER, name, pin));
+    for _ in 0..6 {
+        assert_eq!(log_in(None, b"user:wrong"), Err(Error::PinIncorrect));
+        assert_eq!(log_in(Some("user"), b"wrong"), Err(Error::ActionProhibited));
+        assert_eq!(log_in(Some("user"), PIN), Err(Error::ActionProhibited));
+    }
+    assert_eq!(
+        log_in(None, PIN),
+        Err(Error::PinIncorrect),
+        "a PIN without a name is the client's own user's"
+    );
+    assert_eq!(log_in(None, b"pw-web"), Ok(()));
+    // Nobody was locked, and the next application is free again.
+    drop(client);
+    let next = opened(&host);
+    let session = session(&next);
+    call(&next, |library| library.login(session, CKU_USER, None, PIN).unwrap());
+}
+
+/// A client of the service's own account that connects and says nothing leaves its rights to nobody.
+#[test]
+fn the_next_application_has_no_rights_of_the_last() {
+    let (_folder, host) = host();
+    let of_the_house = host.application().unwrap();
+    of_the_house.is_of_the_house();
+    drop(of_the_house);
+    let next = opened(&host);
+    let made = call(&next, |library| library.init_token(0, OFFICER, "mine"));
+    assert_eq!(made, Err(Error::ActionProhibited));
+}

@@ -1,0 +1,87 @@
+//! Fork: the child inherits sessions, login and handles. It does not inherit locks that other threads held,
+//! connections to the token's file and to etcd, or background threads.
+
+use super::library::Library;
+use super::slot::{SessionCounts, Slot};
+use super::table::Free;
+use crate::store::{GATE, one_copy, process_lock};
+use crate::token::cluster::sync::cluster_sync;
+use crate::token::{ForkGuards, Login};
+use std::any::Any;
+use std::cell::RefCell;
+use std::mem::ManuallyDrop;
+use std::sync::Arc;
+use strongroom_base::descriptors::{self, Descriptor};
+use strongroom_base::lock::ForkGuard;
+use strongroom_crypto::{argon2id, guarded};
+use strongroom_model::Id;
+
+/// Every structural lock, held by the forking thread during the fork. Dropped in this order.
+struct Held {
+    _memory: guarded::ForkGuard,
+    _passwords: argon2id::ForkGuard,
+    _claims: one_copy::ForkGuard,
+    _locks: process_lock::ForkGuard,
+    _client: strongroom_client::pkcs11::fork::ForkGuard,
+    _gate: ForkGuard<'static, ()>,
+    _tokens: Vec<ForkGuards<'static>>,
+    _counts: Vec<ForkGuard<'static, SessionCounts>>,
+    _sessions: ForkGuard<'static, Free>,
+    _logins: Vec<ForkGuard<'static, Option<Arc<Login>>>>,
+    _threads: Box<dyn Any>,
+    _slots: ForkGuard<'static, Vec<&'static Slot>>,
+}
+
+thread_local! {
+    // Without a destructor: other libraries may still call this one while a thread ends.
+    static HELD: RefCell<ManuallyDrop<Option<Held>>> = const { RefCell::new(ManuallyDrop::new(None)) };
+}
+
+impl Library {
+    /// Waits until no call is changing shared state, and closes the files.
+    pub fn before_fork() {
+        let library = Library::any();
+        let slots = library.slots.write_for_fork();
+        let logins = slots.iter().map(|slot| slot.login.write_for_fork()).collect();
+        let sessions = library.sessions.fork_guard();
+        let counts = slots.iter().map(|slot| slot.counts.write_for_fork()).collect();
+        let (tokens_of_threads, threads) = cluster_sync().before_fork();
+        let tokens = slots.iter().map(|slot| &slot.token).chain(tokens_of_threads);
+        let tokens: Vec<_> = tokens.map(|token| token.fork_guards()).collect();
+        let gate = GATE.write_for_fork();
+        tokens.iter().for_each(ForkGuards::suspend);
+        let (copies, locks) = (one_copy::fork_guard(), process_lock::fork_guard());
+        let (client, passwords) = (strongroom_client::pkcs11::fork::guard(), argon2id::fork_guard());
+        let held = Held {
+            // Nothing allocates from here on.
+            _memory: guarded::fork_guard(),
+            _passwords: passwords,
+            _claims: copies,
+            _locks: locks,
+            _client: client,
+            _gate: gate,
+            _tokens: tokens,
+            _counts: counts,
+            _sessions: sessions,
+            _logins: logins,
+            _threads: threads,
+            _slots: slots,
+        };
+        HELD.with(|place| **place.borrow_mut() = Some(held));
+    }
+
+    pub fn after_fork_in_parent() {
+        drop(HELD.with(|place| place.borrow_mut().take()));
+    }
+
+    /// Returns the parent's descriptors that the child has yet to close.
+    pub fn after_fork_in_child() -> Vec<Descriptor> {
+        Library::any().sessions.after_fork();
+        drop(HELD.with(|place| place.borrow_mut().take()));
+        guarded::lock_again();
+        Id::after_fork();
+        cluster_sync().forget_parents();
+        process_lock::forget_parents();
+        descriptors::of_parent()
+    }
+}

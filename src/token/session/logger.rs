@@ -1,0 +1,87 @@
+//! The log: standard error or a file, with `time level message` on each line. Logging never fails.
+//!
+//! There is no lock, because a child that is forked while another thread logs would wait for it for ever. So each
+//! C_Initialize that asks for a log adds a sink. The last one is used, and none is freed.
+
+use super::sink::Sink;
+use std::path::Path;
+use std::sync::OnceLock;
+use std::time::{SystemTime, UNIX_EPOCH};
+use strongroom_base::complaint::complain;
+use strongroom_base::text::log_message;
+use strongroom_model::config::Config;
+
+struct Logger {
+    sink: Option<Sink>,
+    next: OnceLock<Box<Logger>>,
+}
+
+static LOGGER: Logger = Logger { sink: None, next: OnceLock::new() };
+
+impl Logger {
+    fn last(&self) -> &Logger {
+        let mut last = self;
+        while let Some(next) = last.next.get() {
+            last = next;
+        }
+        last
+    }
+}
+
+fn open_sink(config: &Config) -> Option<Sink> {
+    let path = config.log.as_deref()?;
+    Some(Sink::open(Path::new(path), 0o666).unwrap_or_else(|error| {
+        complain(format_args!("log {path}: {error}; its lines go to standard error"));
+        Sink::StandardError
+    }))
+}
+
+fn line(level: log::Level, text: &str) -> String {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    format!("{}.{:03} {level} {}\n", since.as_secs(), since.subsec_millis(), log_message(text))
+}
+
+/// The configured log file, for a service, which writes to standard error by itself.
+pub struct LogFile(Sink, log::LevelFilter);
+
+impl LogFile {
+    pub fn open(config: &Config) -> Option<LogFile> {
+        open_sink(config)
+            .filter(|sink| !sink.is(&Sink::StandardError))
+            .map(|sink| LogFile(sink, config.log_level))
+    }
+
+    pub fn write(&self, level: log::Level, text: &str) {
+        if level <= self.1 {
+            self.0.write(&line(level, text));
+        }
+    }
+}
+
+/// Starts the log as configured. If its file cannot be opened, standard error gets the reason and the log. Two threads
+/// must not call this at the same time.
+pub fn install(config: &Config) {
+    let sink = open_sink(config);
+    let level = if sink.is_some() { config.log_level } else { log::LevelFilter::Off };
+    let last = LOGGER.last();
+    if !last.sink.as_ref().zip(sink.as_ref()).is_some_and(|(last, new)| last.is(new)) {
+        let _ = last.next.set(Box::new(Logger { sink, next: OnceLock::new() }));
+    }
+    // Fails at a second C_Initialize, when the logger is already installed.
+    let _ = log::set_logger(&LOGGER);
+    log::set_max_level(level);
+}
+
+impl log::Log for Logger {
+    fn enabled(&self, _: &log::Metadata<'_>) -> bool {
+        true
+    }
+
+    fn log(&self, record: &log::Record<'_>) {
+        if let Some(sink) = &self.last().sink {
+            sink.write(&line(record.level(), &record.args().to_string()));
+        }
+    }
+
+    fn flush(&self) {}
+}

@@ -1,0 +1,203 @@
+//! Login state: one for all sessions of a slot in this process.
+
+use super::library::Library;
+use super::slot::Slot;
+use super::state::Session;
+use crate::store;
+use crate::token::{Login, Token};
+use cryptoki_sys::*;
+use std::sync::Arc;
+use strongroom_base::error::{Error, Result};
+use strongroom_model::token::Role;
+
+fn role(user_type: u64) -> Result<Role> {
+    match user_type {
+        CKU_SO => Ok(Role::Officer),
+        CKU_USER => Ok(Role::User),
+        _ => Err(Error::UserTypeInvalid),
+    }
+}
+
+/// Says where a wrong PIN without a name was counted: somebody else who forgets the name would lock the default user.
+fn tell_of_names(token: &Token, role: Role, pin: &[u8]) {
+    let config = token.config();
+    let default = if role == Role::Officer { &config.default_officer } else { &config.default_user };
+    let users = token.users().unwrap_or_default();
+    let has_name = users.iter().any(|user| pin.starts_with(format!("{}:", user.name).as_bytes()));
+    let has_others = users.iter().any(|user| user.role == role && user.name != *default);
+    if has_others && !has_name {
+        let why = format!(
+            "a PIN without a name is {default}'s, and was wrong; another user's PIN is NAME:PASSWORD"
+        );
+        store::refused(Error::PinIncorrect, why);
+    }
+}
+
+impl Library {
+    /// `user_type` is a CKU_ number; `name` comes from C_LoginUser.
+    pub fn login(&self, session: u64, user_type: u64, name: Option<&str>, pin: &[u8]) -> Result<()> {
+        let session = self.session(session)?;
+        if user_type == CKU_CONTEXT_SPECIFIC {
+            return self.confirm(session, pin);
+        }
+        let role = role(user_type)?;
+        let answer = self.log_in(session, role, || session.slot.token.log_in(role, name, pin));
+        if answer == Err(Error::PinIncorrect) && name.is_none() {
+            tell_of_names(&session.slot.token, role, pin);
+        }
+        answer
+    }
+
+    /// Logs in the user whose login `prove` returns. `prove` checks the password, which takes long, and only this
+    /// caller waits for it. The slot's login and sessions may change meanwhile, so they are checked again
+    /// afterwards.
+    fn log_in(&self, session: Session, role: Role, prove: impl FnOnce() -> Result<Arc<Login>>) -> Result<()> {
+        let slot = session.slot;
+        if slot.valid_login().is_none() {
+            self.log_out_where(session, Login::ended);
+        }
+        let taken = |present: &Login| match present.role == role {
+            true => Error::UserAlreadyLoggedIn,
+            false => Error::UserAnotherAlreadyLoggedIn,
+        };
+        let read_only = || {
+            let counts = slot.counts.read();
+            if role == Role::Officer && counts.all > counts.read_write {
+                Err(Error::SessionReadOnlyExists)
+            } else {
+                Ok(())
+            }
+        };
+        slot.login.read().as_ref().map_or(Ok(()), |present| Err(taken(present)))?;
+        read_only()?;
+        let login = prove()?;
+        let mut place = slot.login.write();
+        let refused = match &*place {
+            Some(present) => Some(taken(present)),
+            // Closing the last session logs out. A login that is stored after that would have no session.
+            None if !session.is_open() => Some(Error::SessionHandleInvalid),
+            None => read_only().err(),
+        };
+        if let Some(error) = refused {
+            slot.token.end_unused(&login);
+            return Err(error);
+        }
+        *place = Some(login);
+        slot.token.log_in_changed();
+        Ok(())
+    }
+
+    /// Gives `keep` the login of a session's slot, so that the program can have it back at another process.
+    pub fn keep_login<T>(&self, session: u64, keep: impl FnOnce(&Token, &Login) -> Result<T>) -> Result<T> {
+        let slot = self.session(session)?.slot;
+        let login = slot.login.read().clone().ok_or(Error::UserNotLoggedIn)?;
+        keep(&slot.token, &login)
+    }
+
+    /// The names of those who are logged in.
+    pub fn logged_in_users(&self) -> Vec<String> {
+        let login = |slot: &&'static Slot| slot.login.read().clone().filter(|login| !login.ended());
+        self.slots.read().iter().filter_map(login).map(|login| login.name.clone()).collect()
+    }
+
+    /// Brings a login back that was kept. `prove` returns it.
+    pub fn log_in_again(
+        &self,
+        session: u64,
+        user_type: u64,
+        prove: impl FnOnce(&Token) -> Result<Arc<Login>>,
+    ) -> Result<()> {
+        let (session, role) = (self.session(session)?, role(user_type)?);
+        self.log_in(session, role, || {
+            let login = prove(&session.slot.token)?;
+            if login.role == role { Ok(login) } else { Err(Error::UserNotLoggedIn) }
+        })
+    }
+
+    /// Ends the logins for which `ends` answers true. Answers how many.
+    pub(super) fn end_logins(&self, ends: &dyn Fn(&Login) -> bool) -> usize {
+        let slots = self.slots.read().clone();
+        let ended = slots.iter().filter(|slot| {
+            let login = slot.login.read().clone().filter(|login| !login.ended() && ends(login));
+            login.is_some_and(|login| {
+                login.end();
+                slot.token.log_in_changed();
+                true
+            })
+        });
+        ended.count()
+    }
+
+    /// Ends the slot's login, if there is one and `ends` says so, and the operations that depend on it. Returns
+    /// whether it ended.
+    fn log_out_where(&self, session: Session, ends: impl FnOnce(&Login) -> bool) -> bool {
+        let ended = session.slot.log_out_if(|login, _| login.is_some_and(ends));
+        if ended {
+            // Operations with private keys end with the login.
+            for handle in self.sessions.handles(Some(session.slot.id)) {
+                // A session that is being closed has nothing left to end.
+                if let Ok(mut state) = self.state(handle) {
+                    state.operations.end_private();
+                }
+            }
+        }
+        ended
+    }
+
+    pub fn logout(&self, session: u64) -> Result<()> {
+        let session = self.session(session)?;
+        if self.log_out_where(session, |_| true) { Ok(()) } else { Err(Error::UserNotLoggedIn) }
+    }
+
+    pub fn init_pin(&self, session: u64, pin: &[u8]) -> Result<()> {
+        let session = self.session(session)?;
+        let login = session.slot.login.read().clone();
+        session.slot.token.init_pin(session.access(&login), pin)
+    }
+
+    pub fn set_pin(&self, session: u64, old: &[u8], new: &[u8]) -> Result<()> {
+        self.change_password(session, old, new, false).map(drop)
+    }
+
+    /// As C_SetPIN. With `end_logins`, the user is logged out everywhere else. Answers whether they are: a first password
+    /// of their own does that, too.
+    pub fn change_password(&self, session: u64, old: &[u8], new: &[u8], end_logins: bool) -> Result<bool> {
+        let session = self.session(session)?;
+        let slot = session.slot;
+        let login = slot.login.read().clone();
+        let renewed = slot.token.change_password(session.access(&login), old, new, end_logins)?;
+        let Some(renewed) = renewed else { return Ok(false) };
+        // The slot's login continues with the user's new keys, unless it was replaced meanwhile.
+        let mut place = slot.login.write();
+        let same = |login: &Arc<Login>| place.as_ref().is_some_and(|present| Arc::ptr_eq(present, login));
+        if login.as_ref().is_some_and(same) {
+            *place = Some(renewed);
+            slot.token.log_in_changed();
+        }
+        Ok(true)
+    }
+
+    /// C_Login(CKU_CONTEXT_SPECIFIC): confirms the password for the operation that waits for it. `PinLocked` also
+    /// logs the user out, as PKCS#11 3.2 says of CKA_ALWAYS_AUTHENTICATE.
+    fn confirm(&self, session: Session, pin: &[u8]) -> Result<()> {
+        if !session.state()?.operations.awaits_login() {
+            return Err(Error::OperationNotInitialized);
+        }
+        let login = session.slot.login.read().clone().ok_or(Error::UserNotLoggedIn)?;
+        let confirmed = session.slot.token.confirm(&login, pin);
+        if confirmed == Err(Error::PinLocked) {
+            self.log_out_where(session, |now| std::ptr::eq(now, &*login));
+        }
+        confirmed?;
+        // If somebody else logged in meanwhile, the password confirms nothing.
+        let now = session.slot.login.read();
+        if !now.as_ref().is_some_and(|now| Arc::ptr_eq(now, &login)) {
+            return Err(Error::UserNotLoggedIn);
+        }
+        session.state()?.operations.confirm();
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests;

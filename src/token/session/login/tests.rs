@@ -1,0 +1,107 @@
+//! What may happen while a password is checked, forced to happen at exactly that moment.
+
+use super::*;
+use crate::session::application::Host;
+use crate::token::{Access, Filter, Token};
+use strongroom_model::config::SlotConfig;
+
+const OFFICER: &[u8] = b"officer-1";
+const PIN: &[u8] = b"pw-user";
+
+/// How many logins and logouts of the user the audit log records, those counted in one entry included.
+fn told(token: &Token) -> (u64, u64) {
+    // Repeated logins are counted in memory, and written together with the next entry.
+    let officer = token.log_in(Role::Officer, None, OFFICER).expect("officer");
+    let access = Access { login: Some(&officer), write: true, session: 0 };
+    token.audit_checkpoint(access).expect("checkpoint");
+    let user = token.audit_people(access, "user").expect("the user");
+    let wanted = Filter { user: Some(user), ..Filter::default() };
+    let (mut logins, mut logouts) = (0, 0);
+    let take = |entry: crate::audit::Entry, _: &[u8]| {
+        let counted = |name: &str| entry.details.get(name).map_or(0, |count| count.parse().expect("count"));
+        if wanted.wants(&entry) {
+            logins += u64::from(entry.event == "login") + counted("logins");
+            logouts += u64::from(entry.event == "logout") + counted("logouts");
+        }
+        true
+    };
+    token.audit_lines(access, 1, take).expect("log");
+    (logins, logouts)
+}
+
+#[test]
+fn a_login_that_comes_too_late_is_none() {
+    let folder = tempfile::tempdir().unwrap();
+    // Not the library of the process: tests of applications run beside this one, and would call it.
+    let host = Host::new(vec![SlotConfig::for_test(folder.path())]).unwrap();
+    let application = host.application().unwrap();
+    application.initialize().unwrap();
+    let library = application.library();
+    let token = library.token(0).unwrap();
+    token.initialize(OFFICER, "test").unwrap();
+    let session = library.open_session(0, true).unwrap();
+    library.login(session, CKU_SO, None, OFFICER).unwrap();
+    library.init_pin(session, PIN).unwrap();
+    library.logout(session).unwrap();
+    let now = |handle| library.session(handle).unwrap();
+    let logged_in = || library.logged_in(0).unwrap();
+
+    // Somebody else logs in meanwhile: first with the same role, then with the other one.
+    let prove = || token.log_in(Role::User, None, PIN);
+    let late = library.log_in(now(session), Role::User, || {
+        library.login(session, CKU_USER, None, PIN).unwrap();
+        prove()
+    });
+    assert_eq!(late.err(), Some(Error::UserAlreadyLoggedIn));
+    assert!(logged_in().is_some());
+    library.logout(session).unwrap();
+    let late = library.log_in(now(session), Role::User, || {
+        let login = prove();
+        library.login(session, CKU_SO, None, OFFICER).unwrap();
+        login
+    });
+    assert_eq!(late.err(), Some(Error::UserAnotherAlreadyLoggedIn));
+    library.logout(session).unwrap();
+
+    // The session is closed meanwhile: first as the last one of the slot, then as one of several.
+    library.close_session(session).unwrap();
+    for others in 0..2 {
+        let closing = library.open_session(0, true).unwrap();
+        (0..others).for_each(|_| assert!(library.open_session(0, true).is_ok()));
+        let late = library.log_in(now(closing), Role::User, || {
+            let login = prove();
+            library.close_session(closing).unwrap();
+            login
+        });
+        assert_eq!(late.err(), Some(Error::SessionHandleInvalid));
+        assert!(logged_in().is_none(), "nobody is logged in");
+    }
+    library.close_all_sessions(0).unwrap();
+
+    // A read-only session is opened while an officer's password is checked.
+    let session = library.open_session(0, true).unwrap();
+    let mut reader = None;
+    let late = library.log_in(now(session), Role::Officer, || {
+        reader = Some(library.open_session(0, false).unwrap());
+        token.log_in(Role::Officer, None, OFFICER)
+    });
+    assert_eq!(late.err(), Some(Error::SessionReadOnlyExists));
+    assert!(logged_in().is_none());
+    library.close_session(reader.unwrap()).unwrap();
+
+    // The login of a deleted user does not block the next one. Ending it leaves other logins alone.
+    library.login(session, CKU_USER, None, PIN).unwrap();
+    assert!(!library.log_out_where(now(session), Login::ended), "the user still exists");
+    assert!(logged_in().is_some());
+    let officer = token.log_in(Role::Officer, None, OFFICER).unwrap();
+    let access = Access { login: Some(&officer), write: true, session: 0 };
+    token.delete_user(access, "user", true).unwrap();
+    assert!(logged_in().is_none());
+    library.login(session, CKU_SO, None, OFFICER).unwrap();
+    assert_eq!(logged_in().unwrap().role, Role::Officer);
+    library.logout(session).unwrap();
+    assert_eq!(library.logout(session).err(), Some(Error::UserNotLoggedIn));
+
+    let (logins, logouts) = told(token);
+    assert_eq!((logins, logouts), (6, 6), "each one that the log tells of ends in it");
+}

@@ -1,0 +1,360 @@
+//! Message-based functions (PKCS#11 3.2 §5.9, §5.11, §5.14, §5.16): one key and many messages, each whole or in
+//! parts. An error in a message ends only that message. The operation over all of them continues until
+//! C_Message…Final, a logout, or until the key may no longer be used.
+
+use super::Purpose;
+use super::key_check::key_use;
+use super::library::Library;
+use super::recorded_signature::{RecordedSignature, is_recorded_signature};
+use super::running::{Messages, Origin, Output, Progress, Work};
+use super::state::Session;
+use std::sync::Arc;
+use std::time::Instant;
+use strongroom_base::error::{Error, Result};
+use strongroom_crypto::{Direction, Secret};
+use strongroom_model::mechanism::{Key, Message, MessageShape, Params, Transform};
+
+/// A message about to begin.
+struct Begin {
+    session: Session,
+    origin: Origin,
+    /// The parameter of all signatures. Ciphers have none here: each message brings its own.
+    params: Params,
+    key: Arc<Key>,
+}
+
+impl Begin {
+    /// Starts the work on a message. After that, the use of a key that asks for it (CKA_STRONGROOM_AUDIT_USE) is
+    /// recorded.
+    fn start<T>(&self, params: Params, start: impl FnOnce(Arc<Key>, Params) -> Result<T>) -> Result<T> {
+        let login = self.session.slot.login.read().clone();
+        let wanted = key_use(&self.origin, &params);
+        let key = self.session.key_again(&login, Arc::clone(&self.key), &wanted)?;
+        let started = start(Arc::clone(key.unrecorded()), params)?;
+        key.record()?;
+        Ok(started)
+    }
+
+    /// Whether the message gets its audit entry when it ends, and not when it starts.
+    fn records_at_end(&self) -> bool {
+        is_recorded_signature(self.origin.purpose, &self.key)
+    }
+
+    /// Starts one signature or verification.
+    fn signature(&self) -> Result<Work> {
+        let (mechanism, params) = (self.origin.mechanism, self.params.clone());
+        if self.origin.purpose != Purpose::MessageSign {
+            return self.start(params, mechanism.verify.ok_or(Error::MechanismInvalid)?).map(Work::Verifier);
+        }
+        let sign = mechanism.sign.ok_or(Error::MechanismInvalid)?;
+        if !self.records_at_end() {
+            return self.start(params, sign).map(Work::Transform);
+        }
+        let login = self.session.slot.login.read().clone();
+        let key = self.session.key_again(&login, Arc::clone(&self.key), &key_use(&self.origin, &params))?;
+        let signer = sign(Arc::clone(key.unrecorded()), params)?;
+        Ok(Work::Transform(RecordedSignature::wrap(signer, mechanism, &self.session.slot.token, key.note())))
+    }
+
+    fn cipher(&self, message: &Message, aad: &[u8]) -> Result<Box<dyn Transform>> {
+        let encrypts = self.origin.purpose == Purpose::MessageEncrypt;
+        let direction = if encrypts { Direction::Encrypt } else { Direction::Decrypt };
+        let start = self.origin.mechanism.cipher.ok_or(Error::MechanismInvalid)?;
+        self.start(message.params(aad.to_vec())?, |key, params| start(key, params, direction))
+    }
+}
+
+/// The message functions have their own error for a ciphertext that does not open.
+fn of_message(error: Error) -> Error {
+    if error == Error::EncryptedDataInvalid { Error::AeadDecryptFailed } else { error }
+}
+
+/// Room for a message's bytes; `None` for a length query. Without data there is no length to ask for: a message of
+/// additional data alone is processed, and its tag verified, at the first call.
+fn room<'a>(output: &'a mut Output<'_>, needed: usize, data: &[u8]) -> Result<Option<&'a mut [u8]>> {
+    if needed == 0 && data.is_empty() {
+        output.length = 0;
+        return Ok(Some(&mut []));
+    }
+    output.room(needed)
+}
+
+impl Library {
+    /// The structure of the parameter that comes with each message.
+    pub fn message_shape(&self, session: u64, purpose: Purpose) -> Result<MessageShape> {
+        let mut state = self.state(session)?;
+        let operation = state.operations.running(purpose)?;
+        operation.origin.mechanism.message.ok_or(Error::GeneralError)
+    }
+
+    /// What a new message needs. Its key is one that may be used now.
+    fn begin_message(&self, session: u64, purpose: Purpose) -> Result<Begin> {
+        let mut state = self.state_for(session, purpose)?;
+        let session = state.session()?;
+        let operation = state.operations.running(purpose)?;
+        let origin = operation.origin;
+        let messages = operation.messages()?;
+        if messages.current.is_some() {
+            return Err(Error::OperationActive);
+        }
+        Ok(Begin { session, origin, params: messages.params.clone(), key: Arc::clone(&messages.key) })
+    }
+
+    /// Runs `work` on the operation over messages, if it is still running.
+    fn with_messages<T>(
+        &self,
+        session: u64,
+        purpose: Purpose,
+        work: impl FnOnce(&mut Messages) -> Result<T>,
+    ) -> Result<T> {
+        let mut state = self.state(session)?;
+        work(state.operations.running(purpose)?.messages()?)
+    }
+
+    /// C_Message…Final. `OperationActive` in the middle of a message.
+    pub fn finish_messages(&self, session: u64, purpose: Purpose) -> Result<()> {
+        let mut state = self.state(session)?;
+        if state.operations.running(purpose)?.messages()?.current.is_some() {
+            return Err(Error::OperationActive);
+        }
+        state.operations.end(purpose);
+        Ok(())
+    }
+
+    /// C_EncryptMessage. `message` receives the nonce and the tag. Returns false after a length query.
+    pub fn encrypt_message(
+        &self,
+        session: u64,
+        message: &mut Message,
+        aad: &[u8],
+        plain: &[u8],
+        output: &mut Output<'_>,
+    ) -> Result<bool> {
+        let purpose = Purpose::MessageEncrypt;
+        let begin = self.begin_message(session, purpose)?;
+        let Some(room) = room(output, plain.len(), plain)? else { return Ok(false) };
+        message.make_nonce(|nonces| begin.key.count_nonces(nonces))?;
+        let mut cipher = begin.cipher(message, aad)?;
+        self.with_messages(session, purpose, |_| {
+            let mut whole = Secret::zeroed(cipher.one_shot_length(plain.len()));
+            cipher.one_shot(plain, &mut whole)?;
+            let (body, tag) = whole.split_at_checked(plain.len()).ok_or(Error::GeneralError)?;
+            room.copy_from_slice(body);
+            message.tag.copy_from_slice(tag);
+            Ok(true)
+        })
+    }
+
+    /// C_DecryptMessage.
+    pub fn decrypt_message(
+        &self,
+        session: u64,
+        message: &Message,
+        aad: &[u8],
+        sealed: &[u8],
+        output: &mut Output<'_>,
+    ) -> Result<()> {
+        let purpose = Purpose::MessageDecrypt;
+        let begin = self.begin_message(session, purpose)?;
+        let Some(room) = room(output, sealed.len(), sealed)? else { return Ok(()) };
+        let mut cipher = begin.cipher(message, aad)?;
+        self.with_messages(session, purpose, |_| {
+            let whole = [sealed, &message.tag].concat();
+            cipher.one_shot(&whole, room).map(drop).map_err(of_message)
+        })
+    }
+
+    /// C_EncryptMessageBegin, which makes the nonce, and C_DecryptMessageBegin.
+    pub fn begin_cipher(
+        &self,
+        session: u64,
+        purpose: Purpose,
+        message: &mut Message,
+        aad: &[u8],
+    ) -> Result<()> {
+        let begin = self.begin_message(session, purpose)?;
+        if purpose == Purpose::MessageEncrypt {
+            message.make_nonce(|nonces| begin.key.count_nonces(nonces))?;
+        }
+        let cipher = begin.cipher(message, aad)?;
+        self.put_current(session, &begin, Work::Transform(cipher), message.tag.len())
+    }
+
+    /// Puts a message in place whose parts will come. Its use of the key was recorded just before, or will be at its end.
+    /// `tag`: the tag's length for ciphers, 0 for signatures.
+    fn put_current(&self, session: u64, begin: &Begin, work: Work, tag: usize) -> Result<()> {
+        let mut state = self.state(session)?;
+        let operation = state.operations.running(begin.origin.purpose)?;
+        let messages = operation.messages()?;
+        if messages.current.is_some() {
+            return Err(Error::OperationActive);
+        }
+        (messages.current, messages.progress) = (Some(work), Progress { bytes: 0, tag });
+        operation.recorded = messages.key.audits_use().then(Instant::now);
+        operation.records_at_end = begin.records_at_end();
+        Ok(())
+    }
+
+    /// Ends the message whose parts are coming, if there is one. Called when an argument of the next part is
+    /// invalid.
+    pub fn drop_message(&self, session: u64, purpose: Purpose) {
+        // Without an operation over messages there is no message to end.
+        let _ = self.with_messages(session, purpose, |messages| {
+            messages.current = None;
+            Ok(())
+        });
+    }
+
+    /// Runs a step of the message in parts. The message ends with an error other than `BufferTooSmall`, and with
+    /// the last part unless that was a length query (`None`). During the step it is taken out of the state, so that
+    /// no call continues it after a panic.
+    fn next_part<T>(
+        &self,
+        session: u64,
+        purpose: Purpose,
+        last: bool,
+        step: impl FnOnce(&mut Work, &mut Progress) -> Result<Option<T>>,
+    ) -> Result<Option<T>> {
+        let mut state = self.state_for(session, purpose)?;
+        let messages = state.operations.running(purpose)?.messages()?;
+        let mut work = messages.current.take().ok_or(Error::OperationNotInitialized)?;
+        let result = step(&mut work, &mut messages.progress);
+        if matches!(result, Ok(None) | Err(Error::BufferTooSmall)) || (result.is_ok() && !last) {
+            messages.current = Some(work);
+        }
+        result
+    }
+
+    /// C_EncryptMessageNext. `tag` is given for the last part and receives the tag. Returns false after a length
+    /// query.
+    pub fn encrypt_next(
+        &self,
+        session: u64,
+        plain: &[u8],
+        tag: Option<&mut [u8]>,
+        output: &mut Output<'_>,
+    ) -> Result<bool> {
+        let last = tag.is_some();
+        let written = self.next_part(session, Purpose::MessageEncrypt, last, |work, progress| {
+            let Work::Transform(cipher) = work else { return Err(Error::GeneralError) };
+            let Some(tag) = tag else {
+                let Some(room) = room(output, cipher.update_length(plain.len()), plain)? else {
+                    return Ok(None);
+                };
+                return cipher.update(plain, room).map(Some);
+            };
+            progress.check_tag(tag)?;
+            // Some ciphers hold all output back until the end, others return it part by part. The sum is the same.
+            let whole = plain.len() + cipher.finish_length();
+            let body = whole.checked_sub(tag.len()).ok_or(Error::MechanismParamInvalid)?;
+            let Some(room) = room(output, body, plain)? else { return Ok(None) };
+            let mut sealed = Secret::zeroed(whole);
+            let through = cipher.update(plain, &mut sealed)?;
+            let ended = cipher.finish(&mut sealed[through..])?;
+            if through + ended != whole {
+                return Err(Error::GeneralError);
+            }
+            room.copy_from_slice(&sealed[..body]);
+            tag.copy_from_slice(&sealed[body..]);
+            Ok(Some(body))
+        })?;
+        output.length = written.unwrap_or(output.length);
+        Ok(written.is_some())
+    }
+
+    /// C_DecryptMessageNext. `tag` is given for the last part. No plaintext is returned before it is verified.
+    pub fn decrypt_next(
+        &self,
+        session: u64,
+        sealed: &[u8],
+        tag: Option<&[u8]>,
+        output: &mut Output<'_>,
+    ) -> Result<()> {
+        let last = tag.is_some();
+        let written = self.next_part(session, Purpose::MessageDecrypt, last, |work, progress| {
+            let Work::Transform(cipher) = work else { return Err(Error::GeneralError) };
+            let Some(tag) = tag else {
+                let Some(_) = room(output, 0, sealed)? else { return Ok(None) };
+                cipher.update(sealed, &mut [])?;
+                progress.bytes += sealed.len();
+                return Ok(Some(0));
+            };
+            progress.check_tag(tag)?;
+            let Some(room) = room(output, progress.bytes + sealed.len(), sealed)? else { return Ok(None) };
+            cipher.update(sealed, &mut [])?;
+            cipher.update(tag, &mut [])?;
+            let mut plain = Secret::zeroed(cipher.finish_length());
+            let length = cipher.finish(&mut plain).map_err(of_message)?;
+            room.get_mut(..length).ok_or(Error::GeneralError)?.copy_from_slice(&plain[..length]);
+            Ok(Some(length))
+        })?;
+        output.length = written.unwrap_or(output.length);
+        Ok(())
+    }
+
+    /// C_SignMessageBegin, C_VerifyMessageBegin.
+    pub fn begin_signed(&self, session: u64, purpose: Purpose) -> Result<()> {
+        let begin = self.begin_message(session, purpose)?;
+        self.put_current(session, &begin, begin.signature()?, 0)
+    }
+
+    /// A key with CKA_ALWAYS_AUTHENTICATE asks for its password again for the next message.
+    fn ask_again(&self, session: u64) -> Result<()> {
+        let mut state = self.state(session)?;
+        if state.operations.running(Purpose::MessageSign)?.messages()?.key.always_authenticate() {
+            state.operations.ask_again(Purpose::MessageSign);
+        }
+        Ok(())
+    }
+
+    /// C_SignMessage.
+    pub fn sign_message(&self, session: u64, data: &[u8], output: &mut Output<'_>) -> Result<()> {
+        let purpose = Purpose::MessageSign;
+        let Work::Transform(mut transform) = self.begin_message(session, purpose)?.signature()? else {
+            return Err(Error::GeneralError);
+        };
+        let done = self.with_messages(session, purpose, |_| {
+            let Some(room) = output.room(transform.one_shot_length(data.len()))? else { return Ok(None) };
+            transform.one_shot(data, room).map(Some)
+        })?;
+        if let Some(written) = done {
+            output.length = written;
+            self.ask_again(session)?;
+        }
+        Ok(())
+    }
+
+    /// C_SignMessageNext. `output` is given for the last part.
+    pub fn sign_next(&self, session: u64, data: &[u8], output: Option<&mut Output<'_>>) -> Result<()> {
+        let last = output.is_some();
+        let done = self.next_part(session, Purpose::MessageSign, last, |work, _| {
+            let Work::Transform(transform) = work else { return Err(Error::GeneralError) };
+            let Some(output) = output else { return transform.update(data, &mut []).map(Some) };
+            let Some(room) = output.room(transform.finish_length())? else { return Ok(None) };
+            transform.update(data, &mut [])?;
+            output.length = transform.finish(room)?;
+            Ok(Some(0))
+        })?;
+        if last && done.is_some() { self.ask_again(session) } else { Ok(()) }
+    }
+
+    /// C_VerifyMessage.
+    pub fn verify_message(&self, session: u64, data: &[u8], signature: &[u8]) -> Result<()> {
+        let purpose = Purpose::MessageVerify;
+        let Work::Verifier(mut verifier) = self.begin_message(session, purpose)?.signature()? else {
+            return Err(Error::GeneralError);
+        };
+        self.with_messages(session, purpose, |_| verifier.one_shot(data, signature))
+    }
+
+    /// C_VerifyMessageNext. `signature` is given for the last part.
+    pub fn verify_next(&self, session: u64, data: &[u8], signature: Option<&[u8]>) -> Result<()> {
+        let last = signature.is_some();
+        let done = self.next_part(session, Purpose::MessageVerify, last, |work, _| {
+            let Work::Verifier(verifier) = work else { return Err(Error::GeneralError) };
+            verifier.update(data)?;
+            signature.map_or(Ok(()), |signature| verifier.finish(signature)).map(Some)
+        });
+        done.map(drop)
+    }
+}

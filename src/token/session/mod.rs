@@ -1,0 +1,43 @@
+//! The initialised library: slots, sessions, login state, and the life cycle of operations. `operation.rs` and
+//! `running.rs` implement that life cycle once, for every mechanism. `key_check.rs` ends what may not go on.
+//!
+//! Files use only those below them (`ci/house.rs` has the order). At the bottom are `slot.rs`, `table.rs` and `running.rs`;
+//! then come `state.rs` with an open session, and `library.rs`.
+//!
+//! Functions here take owned values or byte slices; C pointers end in `ffi`. Each call finds its session without a
+//! lock, and then locks only that session.
+
+pub mod application;
+mod derive;
+mod dual;
+mod fork;
+mod key_check;
+mod keys;
+mod library;
+pub mod logger;
+mod login;
+mod messages;
+mod objects;
+mod operation;
+mod parameter;
+mod random;
+mod recorded_signature;
+mod running;
+mod saved;
+mod sessions;
+mod sink;
+mod slot;
+mod state;
+mod table;
+pub mod tracer;
+mod wrap;
+
+pub use derive::Derived;
+pub use keys::NewKey;
+pub use library::Library;
+pub use running::Output;
+pub use saved::LONGEST_STATE;
+pub use sessions::SessionInfo;
+pub use slot::SessionCounts;
+use strongroom_model::Purpose;
+pub use wrap::KeyToWrap;

@@ -1,0 +1,131 @@
+//! Objects through a session: created, copied, changed, read, found.
+
+use super::keys::drafted;
+use super::library::Library;
+use crate::audit::{Event, Note};
+use crate::token::Sealed;
+use crate::token::policy::{self, attacks};
+use strongroom_base::error::{Error, Result};
+use strongroom_model::mechanism::import;
+use strongroom_model::object::template::{Draft, Origin};
+use strongroom_model::object::{AttributeType, Template, Value};
+use strongroom_model::token::Handle;
+
+impl Library {
+    pub fn create_object(&self, session: u64, template: Template) -> Result<Handle> {
+        let created = self.create_objects(session, vec![template])?;
+        created.first().copied().ok_or(Error::GeneralError)
+    }
+
+    /// Creates several objects that belong together, such as a key pair and its certificates: all of them or none.
+    pub fn create_objects(&self, session: u64, templates: Vec<Template>) -> Result<Vec<Handle>> {
+        let session = self.session(session)?;
+        let login = session.slot.login.read().clone();
+        let (token, access, asker) =
+            (&session.slot.token, session.access(&login), policy::asker(login.as_ref()));
+        let new = |template| Draft::new(Origin::Created, None, None, template, asker);
+        let made =
+            |template| attacks::may_exist(token.allowed(), drafted(access, new(template))?.attributes());
+        let created = templates.into_iter().map(|template| {
+            let draft = new(token.with_defaults(Origin::Created, (None, None), template, made))?;
+            let material = import::examine(draft.attributes())?;
+            draft.complete(material)
+        });
+        session.insert(&login, created.collect::<Result<_>>()?, &|| Note::of(Event::Create))
+    }
+
+    pub fn copy_object(&self, session: u64, object: Handle, template: Template) -> Result<Handle> {
+        let session = self.session(session)?;
+        let login = session.slot.login.read().clone();
+        let (copy, note) = session.slot.token.copy(session.access(&login), object, template)?;
+        let copy = session.insert_one(&login, copy, &|| note.clone())?;
+        session.slot.token.copied(object, copy);
+        Ok(copy)
+    }
+
+    pub fn destroy_object(&self, session: u64, object: Handle) -> Result<()> {
+        let session = self.session(session)?;
+        let login = session.slot.login.read().clone();
+        session.slot.token.destroy(session.access(&login), object)
+    }
+
+    /// The length of the object's encoded form, in bytes.
+    pub fn object_size(&self, session: u64, object: Handle) -> Result<usize> {
+        let session = self.session(session)?;
+        let login = session.slot.login.read().clone();
+        Ok(session.slot.token.object(session.access(&login), object)?.object().encode().len())
+    }
+
+    /// One result for each type in `kinds`, in order.
+    pub fn attributes(
+        &self,
+        session: u64,
+        object: Handle,
+        kinds: &[AttributeType],
+    ) -> Result<Vec<Result<Value>>> {
+        let session = self.session(session)?;
+        let login = session.slot.login.read().clone();
+        session.slot.token.attributes(session.access(&login), object, kinds)
+    }
+
+    pub fn set_attributes(&self, session: u64, object: Handle, template: Template) -> Result<()> {
+        let session = self.session(session)?;
+        let login = session.slot.login.read().clone();
+        session.slot.token.modify(session.access(&login), object, template)
+    }
+
+    /// A session object for a service's client with this scope: [`crate::token::Token::seal_object`].
+    pub fn seal_object(&self, session: u64, scope: &[u8], object: Handle) -> Result<Option<Sealed>> {
+        let session = self.session(session)?;
+        let login = session.slot.login.read().clone();
+        session.slot.token.seal_object(session.access(&login), scope, object)
+    }
+
+    pub fn private_session_objects(&self, session: u64) -> Result<Vec<Handle>> {
+        Ok(self.session(session)?.slot.token.private_session_objects())
+    }
+
+    /// Restores what [`Library::seal_object`] made, as an object of this session.
+    pub fn restore_object(&self, session: u64, scope: &[u8], object: Handle, sealed: &[u8]) -> Result<()> {
+        let session = self.session(session)?;
+        let login = session.slot.login.read().clone();
+        session
+            .store(&login, [], |access, []| session.slot.token.restore_object(access, scope, object, sealed))
+    }
+
+    pub fn find_init(&self, session: u64, template: Template) -> Result<()> {
+        let session = self.session(session)?;
+        if session.state()?.search.is_some() {
+            return Err(Error::OperationActive);
+        }
+        let login = session.slot.login.read().clone();
+        let mut found = session.slot.token.find(session.access(&login), &template)?;
+        found.reverse();
+        session.state()?.search = Some(found);
+        Ok(())
+    }
+
+    /// At most `most` further handles.
+    pub fn find(&self, session: u64, most: usize) -> Result<Vec<Handle>> {
+        let session = self.session(session)?;
+        let mut state = session.state()?;
+        let search = state.search.as_mut().ok_or(Error::OperationNotInitialized)?;
+        let rest = search.len().saturating_sub(most);
+        let mut next = search.split_off(rest);
+        next.reverse();
+        Ok(next)
+    }
+
+    /// How many handles [`Self::find`] would return. They stay to be found.
+    pub fn count_found(&self, session: u64, most: usize) -> Result<usize> {
+        let state = self.state(session)?;
+        let search = state.search.as_ref().ok_or(Error::OperationNotInitialized)?;
+        Ok(search.len().min(most))
+    }
+
+    pub fn find_final(&self, session: u64) -> Result<()> {
+        let session = self.session(session)?;
+        let mut state = session.state()?;
+        state.search.take().map(drop).ok_or(Error::OperationNotInitialized)
+    }
+}

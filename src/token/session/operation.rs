@@ -1,0 +1,409 @@
+//! The one life cycle of operations: init, one-shot or parts, length queries, buffers that are too
+//! small, and the end (PKCS#11 3.2 §5.2, §5.8 to §5.14). `running` decides whether an operation continues or ends.
+
+use super::Purpose;
+use super::key_check::{key_use, look_up, needs};
+use super::library::Library;
+use super::parameter;
+use super::recorded_signature::{RecordedSignature, is_recorded_signature};
+use super::running::{KeyCheck, Messages, NO_KEY, Operation, Origin, Output, Recent, Work, flag};
+use crate::audit::Note;
+use crate::token::Token;
+use cryptoki_sys::*;
+use std::mem::take;
+use std::sync::Arc;
+use std::time::Instant;
+use strongroom_base::error::{Error, Result};
+use strongroom_client::pkcs11::function::VERIFY_SIGNATURE;
+use strongroom_client::pkcs11::response::OperationStatus;
+use strongroom_crypto::guarded::heap;
+use strongroom_crypto::{Direction, Secret, random};
+use strongroom_model::mechanism::{Key, Mechanism, Params, Transform};
+use strongroom_model::token::Handle;
+
+/// Starts the work of a mechanism for a purpose. `MechanismInvalid` if the mechanism's row has no function for it.
+fn begin(purpose: Purpose, mechanism: &Mechanism, params: Params, key: Arc<Key>) -> Result<Work> {
+    let none = Error::MechanismInvalid;
+    Ok(match purpose {
+        Purpose::Encrypt => Work::Transform(mechanism.cipher.ok_or(none)?(key, params, Direction::Encrypt)?),
+        Purpose::Decrypt => Work::Transform(mechanism.cipher.ok_or(none)?(key, params, Direction::Decrypt)?),
+        Purpose::Sign | Purpose::SignRecover => Work::Transform(mechanism.sign.ok_or(none)?(key, params)?),
+        Purpose::Verify | Purpose::VerifySignature => {
+            Work::Verifier(mechanism.verify.ok_or(none)?(key, params)?)
+        }
+        Purpose::VerifyRecover => Work::Transform(mechanism.recover.ok_or(none)?(key, params)?),
+        Purpose::MessageEncrypt | Purpose::MessageDecrypt => {
+            Work::Messages(Box::new(Messages::new(Params::None, key)))
+        }
+        // Fails now if the parameter is invalid, not at the first message.
+        Purpose::MessageSign => {
+            mechanism.sign.ok_or(none)?(Arc::clone(&key), params.clone())?;
+            Work::Messages(Box::new(Messages::new(params, key)))
+        }
+        Purpose::MessageVerify => {
+            mechanism.verify.ok_or(none)?(Arc::clone(&key), params.clone())?;
+            Work::Messages(Box::new(Messages::new(params, key)))
+        }
+        Purpose::Digest => return Err(Error::GeneralError),
+    })
+}
+
+impl Operation {
+    /// A new operation with a key that [`crate::token::Token::key_for_use`] gave for it.
+    pub fn keyed(origin: Origin, params: Params, key: Arc<Key>) -> Result<Operation> {
+        let (_, secret) = needs(origin.purpose);
+        let (awaits_login, private) = (secret && key.always_authenticate(), key.is_private());
+        let (parameter, key_check) = (parameter::encoded(&params), KeyCheck::of(&key));
+        let mut operation = Operation::new(begin(origin.purpose, origin.mechanism, params, key)?, origin);
+        (operation.awaits_login, operation.one_result) = (u64::from(awaits_login), awaits_login);
+        operation.private = private;
+        (operation.parameter, operation.key_check) = (parameter, key_check);
+        Ok(operation)
+    }
+
+    /// Turns a new signature into a [`RecordedSignature`].
+    #[cold]
+    pub fn record_at_end(mut self, token: &'static Token, note: Note) -> Result<Operation> {
+        let Work::Transform(signer) = self.work else { return Err(Error::GeneralError) };
+        self.work = Work::Transform(RecordedSignature::wrap(signer, self.origin.mechanism, token, note));
+        self.records_at_end = true;
+        Ok(self)
+    }
+
+    /// A new digest.
+    pub fn digest(origin: Origin, params: Params) -> Result<Operation> {
+        let parameter = parameter::encoded(&params);
+        let work = Work::Transform(origin.mechanism.digest.ok_or(Error::MechanismInvalid)?(params)?);
+        let mut operation = Operation::new(work, origin);
+        operation.parameter = parameter;
+        Ok(operation)
+    }
+}
+
+/// Runs the last call of a transform into a buffer that is shorter than the longest result.
+///
+/// Only the padding tells how long a plaintext is, and the buffer needs room for that. If it has less, the result is
+/// thrown away, and the call can be repeated. Not with a key whose password is for one result (`one_result`): the lengths
+/// of many would be told for it.
+fn fit(
+    (transform, one_result): (&mut dyn Transform, bool),
+    longest: usize,
+    output: &mut Output<'_>,
+    work: impl FnOnce(&mut dyn Transform, &mut [u8]) -> Result<usize>,
+) -> Result<Option<()>> {
+    let given = output.buffer.as_ref().map_or(0, |buffer| buffer.len());
+    if one_result || given + transform.padding() < longest {
+        output.length = longest;
+        return Err(Error::BufferTooSmall);
+    }
+    heap::room_for(longest)?;
+    let mut result = Secret::zeroed(longest);
+    let length = work(transform, &mut result)?;
+    let Some(room) = output.room(length)? else { return Ok(None) };
+    room.copy_from_slice(&result[..length]);
+    Ok(Some(()))
+}
+
+/// [`Library::make_iv`] for a token.
+pub(super) fn made_iv(token: &Token, params: &mut Params) -> Result<Option<[u8; 12]>> {
+    let Params::Gcm { iv, .. } = params else { return Ok(None) };
+    if !iv.is_blank() || !token.config().token_ivs {
+        return Ok(None);
+    }
+    let mut made = [0; 12];
+    random::fill(&mut made)?;
+    iv.set_made(&made);
+    Ok(Some(made))
+}
+
+fn can(purpose: Purpose, mechanism: &Mechanism) -> bool {
+    match purpose {
+        Purpose::Encrypt | Purpose::Decrypt => mechanism.cipher.is_some(),
+        Purpose::Digest => mechanism.digest.is_some(),
+        Purpose::MessageEncrypt | Purpose::MessageDecrypt => mechanism.message.is_some(),
+        Purpose::Sign | Purpose::MessageSign => mechanism.sign.is_some(),
+        Purpose::Verify | Purpose::VerifySignature | Purpose::MessageVerify => mechanism.verify.is_some(),
+        Purpose::SignRecover | Purpose::VerifyRecover => mechanism.recover.is_some(),
+    }
+}
+
+impl Library {
+    /// Makes an IV in place of 12 zero bytes, if the slot's configuration has `token_ivs`. `None`: the caller's IV
+    /// stays. The operation that begins with it counts it for its key.
+    pub fn make_iv(&self, session: u64, params: &mut Params) -> Result<Option<[u8; 12]>> {
+        if !params.has_blank_iv() {
+            return Ok(None);
+        }
+        made_iv(&self.session(session)?.slot.token, params)
+    }
+
+    /// C_EncryptInit and its like. `key` is `None` for digests. The content of `params` may be moved out.
+    pub fn start(
+        &self,
+        session: u64,
+        purpose: Purpose,
+        mechanism: &'static Mechanism,
+        params: &mut Params,
+        key: Option<Handle>,
+    ) -> Result<()> {
+        let mut state = self.state(session)?;
+        let session = state.session()?;
+        state.operations.check_free(purpose)?;
+        if !can(purpose, mechanism) {
+            return Err(Error::MechanismInvalid);
+        }
+        let mut origin = Origin { purpose, mechanism, key: NO_KEY, generation: 0 };
+        // Judged with the key that the session used last, if it is this one: an operation that starts again is not
+        // judged a second time.
+        let last = key.filter(|_| session.is_judged()).and_then(|key| state.operations.last_key(key));
+        state.judge(&key_use(&origin, params).service(last.as_deref()))?;
+        if purpose == Purpose::Digest {
+            if state.operations.start_again(&origin, params) {
+                return Ok(());
+            }
+            return state.operations.begin(Operation::digest(origin, take(params))?);
+        }
+        origin.key = key.ok_or(Error::KeyHandleInvalid)?;
+        let token = &session.slot.token;
+        let has_made_iv = params.has_made_iv();
+        let count = |key: &Key| if has_made_iv { key.count_nonce() } else { Ok(()) };
+        let valid = |key: &Key, then| token.still_valid(key, then) && count(key).is_ok();
+        let (mut recorded, mut signature_note) = (None, None);
+        let key = match state.operations.start_recent(&mut origin, params, valid) {
+            Recent::Started => return Ok(()),
+            Recent::Key(key) => {
+                token.may_use(&key, &key_use(&origin, params))?;
+                key
+            }
+            Recent::Other => {
+                // Operations over messages record each message when it is processed.
+                let records = !purpose.is_over_messages();
+                loop {
+                    // The login is locked before a session (`lock.rs`), so the session is unlocked while the key is
+                    // looked up.
+                    drop(state);
+                    let key = look_up(&session, &mut origin, params, |key| {
+                        if records && key.audits_use() {
+                            if is_recorded_signature(purpose, key) {
+                                signature_note = Some(Box::new(key.note()));
+                            } else if recorded.is_none() {
+                                key.record()?;
+                                recorded = Some(Instant::now());
+                            }
+                        }
+                        Ok(Arc::clone(key.unrecorded()))
+                    })?;
+                    state = session.state()?;
+                    // A logout in between has already ended this session's operations. One that began now with this
+                    // key would survive it, so the key is looked up again.
+                    if origin.generation == token.generation() {
+                        // A key whose use is recorded, or that has dates, is not remembered: it is looked up and
+                        // checked at each use.
+                        if KeyCheck::of(&key) != KeyCheck::EachStep {
+                            state.operations.remember(&origin, Arc::clone(&key));
+                        }
+                        state.judge(&key_use(&origin, params).service(Some(&key)))?;
+                        count(&key)?;
+                        break key;
+                    }
+                }
+            }
+        };
+        let mut operation = Operation::keyed(origin, take(params), key)?;
+        operation.recorded = recorded;
+        if let Some(note) = signature_note {
+            return state.operations.begin(operation.record_at_end(token, *note)?);
+        }
+        state.operations.begin(operation)
+    }
+
+    /// C_EncryptInit and its like with a NULL mechanism: ends the running operation, if there is one.
+    pub fn stop(&self, session: u64, purpose: Purpose) -> Result<()> {
+        self.state(session)?.operations.end(purpose);
+        Ok(())
+    }
+
+    /// C_SessionCancel: ends the operations named by CKF_ flags.
+    pub fn cancel(&self, session: u64, flags: u64) -> Result<()> {
+        let mut state = self.state(session)?;
+        let flags =
+            if flags & CKF_VERIFY != 0 { flags | VERIFY_SIGNATURE } else { flags & !VERIFY_SIGNATURE };
+        state.operations.drop_if(|operation| flags & flag(operation.origin.purpose) != 0);
+        if flags & CKF_FIND_OBJECTS != 0 {
+            state.search = None;
+        }
+        Ok(())
+    }
+
+    /// The operations of a session, as a service reports them to its client. A session that is closed has none.
+    pub fn operation_status(&self, session: u64) -> OperationStatus {
+        self.state(session).map(|mut state| state.operations.status()).unwrap_or_default()
+    }
+
+    /// Runs one step of an operation: [`Operations::step`].
+    fn step<T>(
+        &self,
+        session: u64,
+        purpose: Purpose,
+        ends: bool,
+        step: impl FnOnce(&mut Operation) -> Result<Option<T>>,
+    ) -> Result<Option<T>> {
+        self.state_for(session, purpose)?.operations.step(purpose, ends, step)
+    }
+
+    /// C_Encrypt, C_Decrypt, C_Digest, C_Sign, C_SignRecover, C_VerifyRecover. `input` does not overlap the output
+    /// buffer.
+    pub fn one_shot(
+        &self,
+        session: u64,
+        purpose: Purpose,
+        input: &[u8],
+        output: &mut Output<'_>,
+    ) -> Result<()> {
+        let done = self.step(session, purpose, true, |operation| {
+            operation.whole()?;
+            let one_result = operation.one_result;
+            let transform = operation.transform()?;
+            let longest = transform.one_shot_length(input.len());
+            if output.is_shorter(longest) {
+                let work = |transform: &mut dyn Transform, room: &mut [u8]| transform.one_shot(input, room);
+                let done = fit((transform, one_result), longest, output, work);
+                if done == Err(Error::BufferTooSmall) {
+                    transform.begin_anew()?;
+                }
+                return done;
+            }
+            let Some(room) = output.room(longest)? else { return Ok(None) };
+            output.length = transform.one_shot(input, room)?;
+            Ok(Some(()))
+        });
+        done.map(drop)
+    }
+
+    /// C_EncryptUpdate and its like (C_DigestUpdate and C_SignUpdate give no bytes).
+    pub fn update(
+        &self,
+        session: u64,
+        purpose: Purpose,
+        input: &[u8],
+        output: &mut Output<'_>,
+    ) -> Result<()> {
+        let silent = matches!(purpose, Purpose::Digest | Purpose::Sign);
+        let done = self.step(session, purpose, false, |operation| {
+            let transform = operation.transform()?;
+            output.length = if silent {
+                transform.update(input, &mut [])?
+            } else {
+                let Some(room) = output.room(transform.update_length(input.len()))? else { return Ok(None) };
+                transform.update(input, room)?
+            };
+            operation.in_parts = true;
+            Ok(Some(()))
+        });
+        done.map(drop)
+    }
+
+    /// Verifies a part of a ciphertext that comes twice, or at the end its tag. What is in the parts is given the second
+    /// time, by [`Library::update`]. So a long ciphertext is verified first, and nobody has to keep it.
+    pub fn check(&self, session: u64, part: &[u8], is_tag: bool) -> Result<()> {
+        let done = self.step(session, Purpose::Decrypt, false, |operation| {
+            operation.in_parts = true;
+            let transform = operation.transform()?;
+            if is_tag { transform.checked(part) } else { transform.check(part) }.map(Some)
+        });
+        done.map(drop)
+    }
+
+    /// C_EncryptFinal and its like.
+    pub fn finish(&self, session: u64, purpose: Purpose, output: &mut Output<'_>) -> Result<()> {
+        let done = self.step(session, purpose, true, |operation| {
+            let one_result = operation.one_result;
+            let transform = operation.transform()?;
+            let longest = transform.finish_length();
+            if output.is_shorter(longest) {
+                return fit((transform, one_result), longest, output, |transform, room| {
+                    transform.finish(room)
+                });
+            }
+            let Some(room) = output.room(longest)? else { return Ok(None) };
+            output.length = transform.finish(room)?;
+            Ok(Some(()))
+        });
+        done.map(drop)
+    }
+
+    /// C_DigestKey: adds the value of a secret key to the digest. `KeyIndigestible` unless the caller may read that
+    /// value.
+    pub fn digest_key(&self, session: u64, key: Handle) -> Result<()> {
+        let session = self.session(session)?;
+        let login = session.slot.login.read();
+        let mut state = session.state()?;
+        state.operations.running(Purpose::Digest)?;
+        let key = session.slot.token.key_to_digest(session.access(&login), key)?;
+        let value = key.record()?.value();
+        state.operations.step(Purpose::Digest, false, |operation| {
+            operation.in_parts = true;
+            operation.transform()?.update(value, &mut []).map(Some)
+        })?;
+        Ok(())
+    }
+
+    /// C_Verify.
+    pub fn verify(&self, session: u64, data: &[u8], signature: &[u8]) -> Result<()> {
+        let done = self.step(session, Purpose::Verify, true, |operation| {
+            operation.whole()?;
+            operation.verifier()?.one_shot(data, signature).map(Some)
+        });
+        done.map(drop)
+    }
+
+    /// C_VerifySignatureInit: the signature is given before the data. See [`Self::start`] for the other arguments.
+    pub fn start_signature(
+        &self,
+        session: u64,
+        mechanism: &'static Mechanism,
+        params: &mut Params,
+        key: Handle,
+        signature: &[u8],
+    ) -> Result<()> {
+        self.start(session, Purpose::VerifySignature, mechanism, params, Some(key))?;
+        self.state(session)?.operations.running(Purpose::VerifySignature)?.signature = signature.to_vec();
+        Ok(())
+    }
+
+    /// C_VerifySignature.
+    pub fn verify_signature(&self, session: u64, data: &[u8]) -> Result<()> {
+        let done = self.step(session, Purpose::VerifySignature, true, |operation| {
+            operation.whole()?;
+            let signature = std::mem::take(&mut operation.signature);
+            operation.verifier()?.one_shot(data, &signature).map(Some)
+        });
+        done.map(drop)
+    }
+
+    /// C_VerifySignatureFinal.
+    pub fn verify_signature_final(&self, session: u64) -> Result<()> {
+        let done = self.step(session, Purpose::VerifySignature, true, |operation| {
+            let signature = std::mem::take(&mut operation.signature);
+            operation.verifier()?.finish(&signature).map(Some)
+        });
+        done.map(drop)
+    }
+
+    /// C_VerifyUpdate, C_VerifySignatureUpdate.
+    pub fn verify_update(&self, session: u64, purpose: Purpose, data: &[u8]) -> Result<()> {
+        let done = self.step(session, purpose, false, |operation| {
+            operation.in_parts = true;
+            operation.verifier()?.update(data).map(Some)
+        });
+        done.map(drop)
+    }
+
+    /// C_VerifyFinal.
+    pub fn verify_final(&self, session: u64, signature: &[u8]) -> Result<()> {
+        let done = self.step(session, Purpose::Verify, true, |operation| {
+            operation.verifier()?.finish(signature).map(Some)
+        });
+        done.map(drop)
+    }
+}

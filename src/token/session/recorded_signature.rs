@@ -1,0 +1,124 @@
+//! Signatures by private keys whose use is recorded (CKA_STRONGROOM_AUDIT_USE). Their audit entry has a hash of what was
+//! signed, so it is written at the end of the operation. The caller gets the signature only after the entry is on the disk.
+//!
+//! Every other use is recorded when it begins, without a hash. That includes MACs: their input is often a secret that could be
+//! guessed from its hash, such as a password or a card number.
+
+use super::Purpose;
+use crate::audit::Note;
+use crate::token::Token;
+use cryptoki_sys::CKO_PRIVATE_KEY;
+use strongroom_base::error::{Error, Result};
+use strongroom_base::format::hex;
+use strongroom_crypto::Secret;
+use strongroom_crypto::hash::{Context, Hash};
+use strongroom_crypto::resumable::Resumable;
+use strongroom_model::mechanism::{Key, Mechanism, Transform, prehashed};
+use zeroize::Zeroizing;
+
+/// Whether this use of a key must be a [`RecordedSignature`].
+pub(super) fn is_recorded_signature(purpose: Purpose, key: &Key) -> bool {
+    key.audits_use()
+        && key.class() == CKO_PRIVATE_KEY
+        && matches!(purpose, Purpose::Sign | Purpose::SignRecover | Purpose::MessageSign)
+}
+
+/// Wraps the transform that signs. A length query never reaches `finish`, and so leaves no entry.
+pub(super) struct RecordedSignature {
+    signer: Box<dyn Transform>,
+    mechanism: &'static Mechanism,
+    token: &'static Token,
+    note: Note,
+    input_hash: Context,
+    /// The input, as long as it is short enough to be a digest.
+    short_input: Option<Zeroizing<Vec<u8>>>,
+}
+
+impl RecordedSignature {
+    /// `note` comes from [`crate::token::UsableKey::note`].
+    pub fn wrap(
+        signer: Box<dyn Transform>,
+        mechanism: &'static Mechanism,
+        token: &'static Token,
+        note: Note,
+    ) -> Box<dyn Transform> {
+        let (input_hash, short_input) = (Context::new(Hash::Sha256), Some(Zeroizing::default()));
+        Box::new(RecordedSignature { signer, mechanism, token, note, input_hash, short_input })
+    }
+
+    fn absorb(&mut self, input: &[u8]) {
+        self.input_hash.update(input);
+        match &mut self.short_input {
+            Some(kept) if kept.len() + input.len() <= prehashed::MAX_INPUT_BYTES => {
+                kept.extend_from_slice(input)
+            }
+            _ => self.short_input = None,
+        }
+    }
+
+    /// Writes the entry, and only then copies the signature to the caller's buffer.
+    fn release(&mut self, signature: &[u8], out: &mut [u8]) -> Result<usize> {
+        let mut input_hash = [0; 32];
+        self.input_hash.finish(&mut input_hash);
+        let mut note = self.note.clone().detail("data_sha256", hex(&input_hash));
+        if let Some(digest) =
+            self.short_input.as_ref().and_then(|input| prehashed::digest_in(self.mechanism, input))
+        {
+            note = note.detail("digest", hex(digest));
+        }
+        self.token.record_note(note)?;
+        out[..signature.len()].copy_from_slice(signature);
+        Ok(signature.len())
+    }
+}
+
+impl Transform for RecordedSignature {
+    fn update(&mut self, input: &[u8], out: &mut [u8]) -> Result<usize> {
+        self.absorb(input);
+        self.signer.update(input, out)
+    }
+
+    fn finish_length(&self) -> usize {
+        self.signer.finish_length()
+    }
+
+    fn finish(&mut self, out: &mut [u8]) -> Result<usize> {
+        let mut signature = Secret::zeroed(out.len());
+        let length = self.signer.finish(&mut signature)?;
+        self.release(&signature[..length], out)
+    }
+
+    fn one_shot_length(&self, input: usize) -> usize {
+        self.signer.one_shot_length(input)
+    }
+
+    fn one_shot(&mut self, input: &[u8], out: &mut [u8]) -> Result<usize> {
+        self.absorb(input);
+        let mut signature = Secret::zeroed(out.len());
+        let length = self.signer.one_shot(input, &mut signature)?;
+        self.release(&signature[..length], out)
+    }
+
+    fn resumable(&mut self) -> Option<&mut dyn Resumable> {
+        self.signer.resumable()?;
+        Some(self)
+    }
+}
+
+/// A saved state is the length of the input hash's state, that state, and the signer's. `short_input` is not needed: only
+/// mechanisms that hash their input can be saved.
+impl Resumable for RecordedSignature {
+    fn save(&mut self) -> Result<Zeroizing<Vec<u8>>> {
+        let own = self.input_hash.save()?;
+        let signer = self.signer.resumable().ok_or(Error::StateUnsaveable)?.save()?;
+        Ok(Zeroizing::new([&own.len().to_le_bytes()[..], &own, &signer].concat()))
+    }
+
+    fn load(&mut self, saved: &[u8]) -> Result<()> {
+        let invalid = Error::SavedStateInvalid;
+        let (length, states) = saved.split_first_chunk().ok_or(invalid)?;
+        let (own, signer) = states.split_at_checked(usize::from_le_bytes(*length)).ok_or(invalid)?;
+        self.input_hash.load(own)?;
+        self.signer.resumable().ok_or(invalid)?.load(signer)
+    }
+}

@@ -1,0 +1,220 @@
+//! Saves running operations as bytes and restores them: C_GetOperationState and C_SetOperationState (PKCS#11 3.2
+//! §5.6). Operations that implement [`Resumable`] can be saved: digests, HMAC, CMAC, and signatures by mechanisms
+//! that hash first. All others are `StateUnsaveable`:
+//!
+//! | operation | why |
+//! |---|---|
+//! | ECDSA, EdDSA and RSA without a hash, GMAC | they take their data as a whole, so the state would be all of the data |
+//! | BLAKE2b, pure ML-DSA and its prehashes with SHAKE | the libraries do not give these states out |
+//! | ciphers | a state that is restored twice encrypts two messages with one key stream |
+//! | CMAC of triple DES, signatures with recovery, messages | not implemented |
+//! | a signature beside a verification | C_SetOperationState takes one key for both |
+//! | everything under a key with CKA_ALWAYS_AUTHENTICATE | one password is for one use. OpenSSL's provider then goes on with the original |
+//!
+//! A state is encrypted and authenticated under a random key of this process: the state of a MAC reveals something
+//! about its key, and nobody may alter or invent a state. It is bound to its slot and to the time between
+//! C_Initialize and C_Finalize. So it can be restored only on the same slot, in the same process or the children it
+//! forks, until C_Finalize. It contains no key: the caller names the key again, and the session's login must still
+//! have access to it.
+//!
+//! For each operation, the state contains its purpose, whether parts were processed, whether it records its signature,
+//! the mechanism and the key's handle.
+//! The parameter and what the mechanism saved follow, each after its length.
+
+use super::Purpose;
+use super::key_check::key_use;
+use super::library::Library;
+use super::parameter;
+use super::running::{NO_KEY, Operation, Operations, Origin, Output};
+use super::state::Session;
+use once_cell::sync::OnceCell;
+use std::sync::Arc;
+use std::time::Instant;
+use strongroom_base::error::{Error, Result};
+use strongroom_crypto::aes::GcmKey;
+use strongroom_crypto::{Secret, random};
+use strongroom_model::mechanism::find;
+use strongroom_model::token::Handle;
+use zeroize::Zeroizing;
+
+/// The longest saved state, in bytes.
+pub const LONGEST_STATE: u64 = 4096;
+
+const NONCE: usize = 12;
+const TAG: usize = 16;
+
+/// The purposes that can be saved, each with its byte in a state.
+const PURPOSES: [(u8, Purpose); 3] = [(1, Purpose::Digest), (2, Purpose::Sign), (3, Purpose::Verify)];
+
+/// One operation of a saved state.
+struct Saved<'a> {
+    purpose: Purpose,
+    in_parts: bool,
+    records_at_end: bool,
+    mechanism: u64,
+    /// [`NO_KEY`] for a digest.
+    key: Handle,
+    parameter: &'a [u8],
+    state: &'a [u8],
+}
+
+impl Library {
+    /// C_GetOperationState. `OperationNotInitialized` if nothing is running, `StateUnsaveable` if a running
+    /// operation cannot be saved. The operations continue.
+    pub fn save_state(&self, session: u64, output: &mut Output<'_>) -> Result<()> {
+        let session = self.session(session)?;
+        let body = write(&mut session.state()?.operations)?;
+        if let Some(room) = output.room(NONCE + body.len() + TAG)? {
+            let (nonce, sealed) = room.split_at_mut(NONCE);
+            random::fill(nonce)?;
+            key()?.seal(nonce, &self.place(&session), TAG, &body, sealed)?;
+        }
+        Ok(())
+    }
+
+    /// C_SetOperationState: the saved operations replace all that run in the session. `bytes` is a copy that the
+    /// caller cannot change during the call. An error changes nothing: `SavedStateInvalid`, `KeyNeeded`,
+    /// `KeyNotNeeded`, `KeyChanged`, or the reason why the key may not be used now.
+    pub fn restore_state(
+        &self,
+        session: u64,
+        bytes: &[u8],
+        encryption_key: Handle,
+        authentication_key: Handle,
+    ) -> Result<()> {
+        let session = self.session(session)?;
+        let body = self.opened(&session, bytes)?;
+        let saved = parse(&body).ok_or(Error::SavedStateInvalid)?;
+        let key = saved.iter().map(|saved| saved.key).find(|key| *key != NO_KEY);
+        match (key, authentication_key) {
+            // Some programs pass the one key in both places.
+            _ if encryption_key != NO_KEY && encryption_key != authentication_key => {
+                return Err(Error::KeyNotNeeded);
+            }
+            (None, NO_KEY) => {}
+            (None, _) => return Err(Error::KeyNotNeeded),
+            (Some(_), NO_KEY) => return Err(Error::KeyNeeded),
+            (Some(key), given) if key != given => return Err(Error::KeyChanged),
+            (Some(_), _) => {}
+        }
+        // Held until everything is restored, so that no logout comes in between.
+        let login = session.slot.login.read();
+        let token = &session.slot.token;
+        let mut operations = Vec::new();
+        for saved in &saved {
+            let (mechanism, generation) = (find(saved.mechanism)?, token.generation());
+            let origin = Origin { purpose: saved.purpose, mechanism, key: saved.key, generation };
+            let params = parameter::decoded(saved.parameter).ok_or(Error::SavedStateInvalid)?;
+            let wanted = key_use(&origin, &params);
+            let mut operation = if saved.key == NO_KEY {
+                session.judge(&wanted.service(None))?;
+                Operation::digest(origin, params)?
+            } else {
+                let key = session.key_for_use(&login, saved.key, &wanted).map_err(|error| match error {
+                    // The handle named a key when the state was saved.
+                    Error::KeyHandleInvalid => Error::KeyChanged,
+                    other => other,
+                })?;
+                let mut operation = Operation::keyed(origin, params, Arc::clone(key.unrecorded()))?;
+                if saved.records_at_end {
+                    operation.record_at_end(token, key.note())?
+                } else {
+                    operation.recorded = key.record()?.audits_use().then(Instant::now);
+                    operation
+                }
+            };
+            operation.resumable().ok_or(Error::SavedStateInvalid)?.load(saved.state)?;
+            operation.in_parts = saved.in_parts;
+            operations.push(operation);
+        }
+        session.state()?.operations.restore(operations);
+        Ok(())
+    }
+
+    fn opened(&self, session: &Session, bytes: &[u8]) -> Result<Secret> {
+        let invalid = Error::SavedStateInvalid;
+        let (nonce, sealed) = bytes.split_at_checked(NONCE).ok_or(invalid)?;
+        let mut body = Secret::zeroed(sealed.len().checked_sub(TAG).ok_or(invalid)?);
+        key()?.open(nonce, &self.place(session), TAG, sealed, &mut body).map_err(|_| invalid)?;
+        Ok(body)
+    }
+
+    /// What a state is bound to: the time between C_Initialize and C_Finalize, and the slot.
+    fn place(&self, session: &Session) -> [u8; 24] {
+        let [initialized, finalized] = self.era();
+        let mut place = [0; 24];
+        for (room, number) in place.chunks_exact_mut(8).zip([initialized, finalized, session.slot.id]) {
+            room.copy_from_slice(&number.to_le_bytes());
+        }
+        place
+    }
+}
+
+/// The random key that encrypts the states of this process.
+fn key() -> Result<&'static GcmKey> {
+    static KEY: OnceCell<GcmKey> = OnceCell::new();
+    KEY.get_or_try_init(|| GcmKey::new(&Secret::random(32)?))
+}
+
+/// A state before it is encrypted.
+fn write(operations: &mut Operations) -> Result<Zeroizing<Vec<u8>>> {
+    if operations.all().next().is_none() {
+        return Err(Error::OperationNotInitialized);
+    }
+    // C_SetOperationState takes one key for signing and verifying.
+    if operations.is_running(Purpose::Sign) && operations.is_running(Purpose::Verify) {
+        return Err(Error::StateUnsaveable);
+    }
+    let mut body = Zeroizing::new(Vec::with_capacity(LONGEST_STATE as usize));
+    for operation in operations.all() {
+        if operation.one_result {
+            return Err(Error::StateUnsaveable);
+        }
+        let Origin { purpose, mechanism, key, .. } = operation.origin;
+        let named = PURPOSES.iter().find(|(_, known)| *known == purpose);
+        let (number, _) = named.ok_or(Error::StateUnsaveable)?;
+        let parameter = operation.parameter.clone().ok_or(Error::StateUnsaveable)?;
+        let state = operation.resumable().ok_or(Error::StateUnsaveable)?.save()?;
+        body.extend_from_slice(&[*number, u8::from(operation.in_parts), u8::from(operation.records_at_end)]);
+        body.extend_from_slice(&mechanism.id.to_le_bytes());
+        body.extend_from_slice(&key.to_le_bytes());
+        for part in [&parameter[..], &state] {
+            body.extend_from_slice(&(part.len() as u64).to_le_bytes());
+            body.extend_from_slice(part);
+        }
+    }
+    Ok(body)
+}
+
+/// Reads what [`write`] wrote.
+fn parse(body: &[u8]) -> Option<Vec<Saved<'_>>> {
+    fn number(rest: &mut &[u8]) -> Option<u64> {
+        let (number, after) = rest.split_first_chunk()?;
+        *rest = after;
+        Some(u64::from_le_bytes(*number))
+    }
+    fn part<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
+        let length = usize::try_from(number(rest)?).ok()?;
+        let (part, after) = rest.split_at_checked(length)?;
+        *rest = after;
+        Some(part)
+    }
+    let mut rest = body;
+    let mut operations = Vec::new();
+    while let [number_of_purpose, in_parts, records_at_end, after @ ..] = rest {
+        rest = after;
+        let (_, purpose) = PURPOSES.iter().find(|(number, _)| number == number_of_purpose)?;
+        let (mechanism, key) = (number(&mut rest)?, number(&mut rest)?);
+        let (parameter, state) = (part(&mut rest)?, part(&mut rest)?);
+        operations.push(Saved {
+            purpose: *purpose,
+            in_parts: *in_parts == 1,
+            records_at_end: *records_at_end == 1,
+            mechanism,
+            key,
+            parameter,
+            state,
+        });
+    }
+    rest.is_empty().then_some(operations)
+}

@@ -1,0 +1,113 @@
+//! Sessions: opened, closed, counted and described.
+
+use super::library::Library;
+use super::state::{Session, State};
+use crate::token::profile::VALIDATION_FLAG;
+use cryptoki_sys::*;
+use strongroom_base::error::{Error, Result};
+use strongroom_base::lock::MutexGuard;
+use strongroom_crypto as crypto;
+use strongroom_model::token::Role;
+
+/// What C_GetSessionInfo returns.
+#[derive(Clone, Copy, Debug)]
+pub struct SessionInfo {
+    pub slot: u64,
+    /// A CKS_ number.
+    pub state: u64,
+    /// CKF_SERIAL_SESSION and CKF_RW_SESSION.
+    pub flags: u64,
+}
+
+impl Library {
+    /// Locks a session's state; waits for another call on the same session.
+    pub(super) fn state(&self, handle: u64) -> Result<MutexGuard<'_, State>> {
+        self.sessions.lock(handle)
+    }
+
+    pub(super) fn session(&self, handle: u64) -> Result<Session> {
+        self.state(handle)?.session()
+    }
+
+    /// Whether there is such a session; waits for no lock.
+    pub fn has_session(&self, handle: u64) -> bool {
+        self.sessions.is_open(handle)
+    }
+
+    pub fn open_session(&'static self, slot: u64, read_write: bool) -> Result<u64> {
+        let slot = self.slot(slot)?;
+        slot.token.ready()?;
+        // Held until the session is counted, so that no officer logs in between.
+        let login = slot.login.read();
+        if !read_write && login.as_ref().is_some_and(|login| login.role == Role::Officer) {
+            return Err(Error::SessionReadWriteSoExists);
+        }
+        let table = &self.sessions;
+        let handle = table.insert(slot.id, read_write, |handle| {
+            let session = Some(Session { handle, slot, write: read_write, table });
+            State { session, ..State::default() }
+        })?;
+        let mut counts = slot.counts.write();
+        counts.all += 1;
+        counts.read_write += u64::from(read_write);
+        Ok(handle)
+    }
+
+    /// From now on, changes of token objects through this session are done when this host has stored them, even in
+    /// a cluster.
+    pub fn change_locally(&self, session: u64) -> Result<()> {
+        self.session(session)?.slot.token.change_locally(session);
+        Ok(())
+    }
+
+    pub fn close_session(&self, session: u64) -> Result<()> {
+        let ended = self.sessions.remove(session)?;
+        let slot = self.slot(ended.slot)?;
+        slot.token.close_session(session);
+        let last = {
+            let mut counts = slot.counts.write();
+            counts.all = counts.all.saturating_sub(1);
+            counts.read_write = counts.read_write.saturating_sub(u64::from(ended.write));
+            counts.all == 0
+        };
+        if last {
+            // Another thread may have opened a session meanwhile. It keeps the login and the operations that depend
+            // on it.
+            slot.log_out_if(|_, counts| counts.all == 0);
+        }
+        Ok(())
+    }
+
+    pub fn close_all_sessions(&self, slot: u64) -> Result<()> {
+        let slot = self.slot(slot)?;
+        for handle in self.sessions.handles(Some(slot.id)) {
+            // Fails if another thread closes the session at the same time.
+            let _ = self.close_session(handle);
+        }
+        Ok(())
+    }
+
+    /// What C_GetSessionValidationFlags returns: 0, because nobody validated Strongroom. The exception is the
+    /// `fips` build, after an approved service in an approved module: it returns the flag of the object that names
+    /// this module.
+    pub fn validation_flags(&self, session: u64, kind: u64) -> Result<u64> {
+        let approved = self.state(session)?.approved;
+        let last = kind == CKS_LAST_VALIDATION_OK;
+        Ok(if last && approved && crypto::in_fips_mode() { VALIDATION_FLAG } else { 0 })
+    }
+
+    pub fn session_info(&self, session: u64) -> Result<SessionInfo> {
+        let session = self.session(session)?;
+        let role = session.slot.valid_login().map(|login| login.role);
+        let state = match (session.write, role) {
+            (false, Some(Role::User)) => CKS_RO_USER_FUNCTIONS,
+            (false, _) => CKS_RO_PUBLIC_SESSION,
+            // The host's own login (AU) never belongs to a session.
+            (true, None | Some(Role::Appliance)) => CKS_RW_PUBLIC_SESSION,
+            (true, Some(Role::User)) => CKS_RW_USER_FUNCTIONS,
+            (true, Some(Role::Officer)) => CKS_RW_SO_FUNCTIONS,
+        };
+        let flags = CKF_SERIAL_SESSION | if session.write { CKF_RW_SESSION } else { 0 };
+        Ok(SessionInfo { slot: session.slot.id, state, flags })
+    }
+}

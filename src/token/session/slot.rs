@@ -1,0 +1,87 @@
+//! A slot: its token, its login, and how many sessions it has.
+
+use crate::token::cluster::sync::cluster_sync;
+use crate::token::{Login, Token};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use strongroom_base::lock::{Rank, RwLock};
+use strongroom_model::config::SlotConfig;
+
+/// One slot: its token, and what all its sessions share.
+pub(super) struct Slot {
+    pub id: u64,
+    pub token: Token,
+    pub login: RwLock<Option<Arc<Login>>>,
+    pub counts: RwLock<SessionCounts>,
+    /// Its first session starts the thread that synchronises the token.
+    pub waits_for_thread: AtomicBool,
+}
+
+impl Slot {
+    pub fn new(config: SlotConfig) -> Slot {
+        Slot::of(Token::new(config).carried_by(cluster_sync()))
+    }
+
+    /// A fresh slot for a forked child: see [`Token::afresh`].
+    pub fn afresh(&self) -> Slot {
+        Slot::of(self.token.afresh())
+    }
+
+    pub fn of(token: Token) -> Slot {
+        Slot {
+            id: token.config().id,
+            token,
+            login: RwLock::new(Rank::Slot, None),
+            counts: RwLock::new(Rank::Session, SessionCounts::default()),
+            waits_for_thread: AtomicBool::new(false),
+        }
+    }
+
+    /// The login, unless it has ended. Checks the file for that, because the program may have been idle during a lock.
+    pub fn valid_login(&self) -> Option<Arc<Login>> {
+        let login = self.login.read().clone()?;
+        if !self.token.is_fresh() {
+            // A file that cannot be read now is reported by the next call that needs it.
+            let _ = self.token.ready();
+        }
+        if login.ended() { None } else { Some(login) }
+    }
+
+    /// Ends the login and wipes what it opened.
+    pub fn log_out(&self) {
+        self.log_out_if(|_, _| true);
+    }
+
+    /// `ends` decides whether the login ends, from the login (if there is one) and the counts of open sessions.
+    /// Returns its decision.
+    pub fn log_out_if(&self, ends: impl FnOnce(Option<&Login>, &SessionCounts) -> bool) -> bool {
+        let mut login = self.login.write();
+        let ends = ends(login.as_deref(), &self.counts.read());
+        if ends {
+            self.token.log_out(login.take());
+        }
+        ends
+    }
+
+    /// Ends the login and wipes what an application had. The token stays open for others.
+    pub fn change_hands(&self) {
+        self.log_out();
+        *self.counts.write() = SessionCounts::default();
+        self.token.change_hands();
+    }
+
+    /// Ends the login and wipes everything that the slot holds. Called when the library is finalised, and when a
+    /// forked child starts afresh.
+    pub fn close(&self) {
+        self.log_out();
+        *self.counts.write() = SessionCounts::default();
+        self.token.retire();
+    }
+}
+
+/// Counts of open sessions of a slot.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct SessionCounts {
+    pub all: u64,
+    pub read_write: u64,
+}

@@ -1,0 +1,284 @@
+//! The table of sessions. Its cells are reused, and never freed or moved. So a call finds its session without a
+//! lock, and a late call on another thread finds a closed session, not freed memory.
+//!
+//! A handle combines the cell's place with the number of sessions that used the cell before. So no handle repeats
+//! in the life of the process.
+
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use strongroom_base::error::{Error, Result};
+use strongroom_base::lock::{ForkGuard, Mutex, MutexGuard, Rank, RwLock};
+use strongroom_crypto::guarded::heap;
+
+/// The low bits of a handle are the cell's place, counted from 1.
+const PLACE_BITS: u32 = 24;
+/// So many sessions need little memory. Few programs have more, and a service has a table for each program.
+const FEW: u64 = 8;
+/// Further cells are allocated a row at a time, so that no call has to allocate very many.
+const ROW: u64 = 512;
+const ROWS: usize = 2048;
+const _: () = assert!(ROW * (ROWS as u64) < 1 << PLACE_BITS, "each place fits into a handle");
+/// Rows are never freed. A new one is made only if this many bytes remain for everything else.
+const LEFT: usize = 32 << 20;
+
+pub(super) struct Cell<T> {
+    /// The session's handle; 0 while there is none.
+    handle: AtomicU64,
+    /// The slot's number, by which sessions are selected without waiting for their locks.
+    slot: AtomicU64,
+    /// Whether it is a read-write session.
+    write: AtomicBool,
+    /// How many forks came before the session was opened.
+    forks: AtomicU64,
+    /// How many sessions used this cell before. Changes under the state's lock.
+    uses: AtomicU64,
+    /// While there is no session: the place of the next free cell, counted from 1; 0 in the last one.
+    next: AtomicU64,
+    state: Mutex<T>,
+}
+
+/// A session that ended.
+pub(super) struct Ended {
+    pub slot: u64,
+    pub write: bool,
+}
+
+type Row<T> = OnceLock<Box<[Cell<T>]>>;
+
+/// `T` is the state of a session.
+pub(super) struct Table<T> {
+    few: Row<T>,
+    /// The first cells of the first row are never used.
+    rows: OnceLock<Box<[Row<T>]>>,
+    free: RwLock<Free>,
+    /// How many forks led to this process.
+    forks: AtomicU64,
+}
+
+/// The cells without a session, as a chain through the cells: closing a session must need no memory.
+pub(super) struct Free {
+    /// Places from this one on were never used.
+    used: u64,
+    /// The place of the first free cell, counted as in [`Cell::next`].
+    first: u64,
+}
+
+impl<T: Default> Cell<T> {
+    fn new() -> Cell<T> {
+        Cell {
+            handle: AtomicU64::new(0),
+            slot: AtomicU64::new(0),
+            write: AtomicBool::new(false),
+            forks: AtomicU64::new(0),
+            uses: AtomicU64::new(0),
+            next: AtomicU64::new(0),
+            state: Mutex::new(Rank::Session, T::default()),
+        }
+    }
+
+    /// Locks the cell. In a forked child, a session that another thread of the parent held during the fork stays
+    /// locked for ever: a call on it fails with `FunctionFailed` instead of hanging.
+    fn lock(&self, forks: u64) -> Result<MutexGuard<'_, T>> {
+        if self.forks.load(Ordering::Relaxed) == forks {
+            Ok(self.state.lock())
+        } else {
+            self.state.try_lock().ok_or(Error::FunctionFailed)
+        }
+    }
+}
+
+impl<T: Default> Table<T> {
+    pub const fn new() -> Table<T> {
+        Table {
+            few: OnceLock::new(),
+            rows: OnceLock::new(),
+            free: RwLock::new(Rank::Leaf, Free { used: 0, first: 0 }),
+            forks: AtomicU64::new(0),
+        }
+    }
+
+    fn cell(&self, place: u64) -> Option<&Cell<T>> {
+        if place < FEW {
+            return self.few.get()?.get(place as usize);
+        }
+        self.rows.get()?.get((place / ROW) as usize)?.get()?.get((place % ROW) as usize)
+    }
+
+    fn of_handle(&self, handle: u64) -> Option<&Cell<T>> {
+        self.cell((handle & ((1 << PLACE_BITS) - 1)).checked_sub(1)?)
+    }
+
+    /// Whether a session is open; waits for no lock.
+    pub fn is_open(&self, handle: u64) -> bool {
+        self.of_handle(handle).is_some_and(|cell| cell.handle.load(Ordering::Acquire) == handle)
+    }
+
+    /// A session's state, locked. Waits for another call on the same session.
+    pub fn lock(&self, handle: u64) -> Result<MutexGuard<'_, T>> {
+        let cell = self.of_handle(handle).ok_or(Error::SessionHandleInvalid)?;
+        // The cell may hold another session by now, whose lock this call must not wait for.
+        if cell.handle.load(Ordering::Acquire) != handle {
+            return Err(Error::SessionHandleInvalid);
+        }
+        let state = cell.lock(self.forks())?;
+        // The session may have been closed, and the cell reused, while this call waited.
+        if cell.handle.load(Ordering::Acquire) == handle {
+            Ok(state)
+        } else {
+            Err(Error::SessionHandleInvalid)
+        }
+    }
+
+    /// Opens a session and returns its handle. `state` gets the handle, too. `SessionCount` if there is no place left.
+    pub fn insert(&self, slot: u64, write: bool, state: impl FnOnce(u64) -> T) -> Result<u64> {
+        let (place, cell, mut held) = loop {
+            let place = self.free_place()?;
+            let cell = self.cell(place).ok_or(Error::GeneralError)?;
+            // In a forked child, a free cell can be locked for ever: a thread of the parent had locked it just to
+            // find its session closed. Such a cell is lost.
+            if let Ok(held) = cell.lock(self.forks()) {
+                break (place, cell, held);
+            }
+        };
+        cell.slot.store(slot, Ordering::Relaxed);
+        cell.write.store(write, Ordering::Relaxed);
+        cell.forks.store(self.forks(), Ordering::Relaxed);
+        let handle = cell.uses.load(Ordering::Relaxed) << PLACE_BITS | (place + 1);
+        *held = state(handle);
+        cell.handle.store(handle, Ordering::Release);
+        Ok(handle)
+    }
+
+    fn free_place(&self) -> Result<u64> {
+        let mut free = self.free.write();
+        if let Some(place) = free.first.checked_sub(1) {
+            free.first = self.cell(place).map_or(0, |cell| cell.next.load(Ordering::Relaxed));
+            return Ok(place);
+        }
+        let place = free.used;
+        let (cells, length) = if place < FEW {
+            (&self.few, FEW)
+        } else {
+            let rows = self.rows.get_or_init(|| (0..ROWS).map(|_| Row::new()).collect());
+            (rows.get((place / ROW) as usize).ok_or(Error::SessionCount)?, ROW)
+        };
+        if cells.get().is_none() {
+            heap::room_for(LEFT)?;
+            cells.get_or_init(|| (0..length).map(|_| Cell::new()).collect());
+        }
+        free.used += 1;
+        Ok(place)
+    }
+
+    /// Ends a session and wipes its state. Waits for a call that is using the session.
+    pub fn remove(&self, handle: u64) -> Result<Ended> {
+        let cell = self.of_handle(handle).ok_or(Error::SessionHandleInvalid)?;
+        let state = self.lock(handle);
+        let ended =
+            Ended { slot: cell.slot.load(Ordering::Relaxed), write: cell.write.load(Ordering::Relaxed) };
+        match state {
+            Ok(mut state) => {
+                cell.handle.store(0, Ordering::Release);
+                cell.uses.fetch_add(1, Ordering::Relaxed);
+                *state = T::default();
+                drop(state);
+                let mut free = self.free.write();
+                cell.next.store(free.first, Ordering::Relaxed);
+                free.first = handle & ((1 << PLACE_BITS) - 1);
+            }
+            // Locked for ever by a thread of the parent, which this process does not have: the cell is lost.
+            Err(Error::FunctionFailed) => {
+                let once = cell.handle.compare_exchange(handle, 0, Ordering::AcqRel, Ordering::Relaxed);
+                once.map_err(|_| Error::SessionHandleInvalid)?;
+            }
+            Err(error) => return Err(error),
+        }
+        Ok(ended)
+    }
+
+    /// Ends all sessions.
+    pub fn clear(&self) {
+        for handle in self.handles(None) {
+            // Fails if another thread closes the session at the same time.
+            let _ = self.remove(handle);
+        }
+    }
+
+    /// The handles of all sessions, or of those of one slot.
+    pub fn handles(&self, slot: Option<u64>) -> Vec<u64> {
+        let used = self.free.read().used;
+        (0..used)
+            .filter_map(|place| self.cell(place))
+            // The handle is read before the slot. In the other order, a cell that is reused in between would show a
+            // new session under the old slot.
+            .map(|cell| (cell.handle.load(Ordering::Acquire), cell.slot.load(Ordering::Relaxed)))
+            .filter(|(handle, its)| *handle != 0 && slot.is_none_or(|slot| *its == slot))
+            .map(|(handle, _)| handle)
+            .collect()
+    }
+
+    /// How many forks led to this process. What was made when there were fewer is a parent's.
+    pub fn forks(&self) -> u64 {
+        self.forks.load(Ordering::Relaxed)
+    }
+
+    /// Called in the child.
+    pub fn after_fork(&self) {
+        self.forks.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Held during a fork, so that the child's list of free cells is consistent.
+    pub fn fork_guard(&self) -> ForkGuard<'_, Free> {
+        self.free.write_for_fork()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn insert(table: &Table<()>, slot: u64) -> u64 {
+        table.insert(slot, true, |_| ()).unwrap()
+    }
+
+    #[test]
+    fn no_handle_comes_twice_and_closed_ones_are_invalid() {
+        let table = Table::new();
+        let mut seen = std::collections::HashSet::new();
+        for _ in 0..3 {
+            let open: Vec<u64> = (0..2 * ROW).map(|n| insert(&table, n % 2)).collect();
+            assert!(open.iter().all(|handle| seen.insert(*handle)));
+            assert_eq!(table.handles(None).len(), open.len());
+            assert_eq!(table.handles(Some(1)).len(), open.len() / 2);
+            assert!(open.iter().all(|handle| table.lock(*handle).is_ok()));
+            assert!(open.iter().all(|handle| table.remove(*handle).is_ok()));
+            assert!(seen.iter().all(|handle| table.lock(*handle).is_err()));
+        }
+        assert!(table.lock(0).is_err() && table.lock(u64::MAX).is_err());
+    }
+
+    /// Runs `look` as in a forked child: on another thread than the locks' owner.
+    fn in_a_child<T: Send>(table: &Table<()>, look: impl FnOnce() -> T + Send) -> T {
+        table.after_fork();
+        std::thread::scope(|scope| scope.spawn(look).join().unwrap())
+    }
+
+    #[test]
+    fn a_session_held_over_a_fork_fails_and_does_not_hang() {
+        let table = Table::new();
+        let handle = insert(&table, 0);
+        let _held = table.lock(handle).unwrap();
+        let child = || (table.lock(handle).err(), table.remove(handle).is_ok(), table.handles(None).len());
+        assert_eq!(in_a_child(&table, child), (Some(Error::FunctionFailed), true, 0));
+    }
+
+    #[test]
+    fn a_free_cell_held_over_a_fork_is_passed_over() {
+        let table = Table::new();
+        let handle = insert(&table, 0);
+        table.remove(handle).unwrap();
+        let _held = table.of_handle(handle).unwrap().state.lock();
+        assert!(in_a_child(&table, || table.is_open(insert(&table, 0))));
+        assert!(!table.is_open(handle) && !table.is_open(0));
+    }
+}

@@ -1,0 +1,549 @@
+//! A write transaction: it changes records with their keys and terms, the state digest, the change log and the audit
+//! log in one commit.
+
+use super::connection::sql;
+use super::digest::{self, State, Sum};
+use super::format;
+use super::read_records::{ReadRecords, Source};
+use super::replica;
+use super::seal::{self, Keys};
+use super::wrapping::Wrapping;
+use super::{BodyKey, Changes, Header, Id, Kind, Record, RecordRow, Term, select};
+use rusqlite::{Connection, OptionalExtension, TransactionBehavior, params};
+use std::collections::{BTreeMap, HashSet};
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
+use strongroom_base::error::{Error, Result};
+use strongroom_base::lock::locked;
+use strongroom_crypto::Secret;
+
+/// How many changes the change log keeps at least, so that other processes can catch up.
+const LOG_LENGTH: i64 = 10_000;
+/// Old changes are removed from the log this many at a time. One by one, each commit would have to rebalance the log's
+/// tree.
+const LOG_MORE: i64 = 1_000;
+
+/// How many versions of a record one owner can write, before the next owner's would begin.
+const OF_AN_OWNER: u64 = 1 << 32;
+
+/// The last state that this process knows, and a number for its users' records. Another number: they may have changed.
+#[derive(Default)]
+pub struct People(Mutex<(Sum, u64)>);
+
+/// One for all files, because a login may outlast the opening of its file.
+fn next_number() -> u64 {
+    static LAST: AtomicU64 = AtomicU64::new(0);
+    LAST.fetch_add(1, Ordering::Relaxed) + 1
+}
+
+impl People {
+    /// The number of the state with this root.
+    fn as_of(&self, root: Sum) -> u64 {
+        let mut last = locked(&self.0);
+        if last.1 == 0 || last.0 != root {
+            *last = (root, next_number());
+        }
+        last.1
+    }
+
+    /// This process made the state with this root, and either changed users or left them alone.
+    fn now(&self, root: Sum, changed: bool) {
+        let mut last = locked(&self.0);
+        *last = (root, if changed { next_number() } else { last.1 });
+    }
+}
+
+/// A transaction under way.
+pub struct Change<'a> {
+    pub(super) connection: &'a Connection,
+    pub(super) keys: &'a Keys,
+    pub(super) state: State,
+    /// Whether the file has a valid state row. A file without one is new, and only `clear` makes it a token.
+    has_state: bool,
+    pub(super) removed: bool,
+    /// The id of this file's member, if it is part of a cluster.
+    pub(super) member: Option<Id>,
+    /// Whether the other members must get what is changed.
+    pub(super) outgoing: bool,
+    /// The records that this transaction put into the outbox.
+    pub(super) pending: Vec<Header>,
+    /// Whether this transaction may use room from the reserve: see `Store::write_from_reserve`.
+    pub(super) scarce: bool,
+    /// Lines that this transaction added to the audit log.
+    pub(super) lines: Vec<Vec<u8>>,
+    /// Changed records with their old elements. Their new elements are computed before the commit.
+    touched: Vec<(Kind, Id, Sum)>,
+    /// The same records by id, and their buckets, to find them quickly: a change may touch very many.
+    pub(super) touched_ids: HashSet<(Kind, Id)>,
+    touched_buckets: HashSet<u16>,
+    /// Whether `state` has changes that are not in its row yet.
+    settled: bool,
+    /// As [`People::as_of`], and whether this transaction changes users.
+    pub(super) people: (u64, bool),
+}
+
+/// Runs `work` in one write transaction.
+pub fn transact<T>(
+    connection: &Connection,
+    keys: &Keys,
+    work: impl FnOnce(&mut Change<'_>) -> Result<T>,
+) -> Result<T> {
+    let transaction =
+        rusqlite::Transaction::new_unchecked(connection, TransactionBehavior::Immediate).map_err(sql)?;
+    let (result, _) = make(&transaction, keys, work)?;
+    transaction.commit().map_err(sql)?;
+    Ok(result)
+}
+
+/// What is to be known of a change besides its result.
+pub struct Done {
+    /// The root of the state digest before and after.
+    pub roots: (Sum, Sum),
+    /// Something was removed.
+    pub removed: bool,
+    /// The records that the other members must get.
+    pub pending: Vec<Header>,
+    /// The file is in no cluster, and at least one of its records changed.
+    pub changed_alone: bool,
+    /// The audit log grew.
+    pub entered: bool,
+}
+
+/// Runs `work` in the open transaction.
+pub fn make<T>(
+    connection: &Connection,
+    keys: &Keys,
+    work: impl FnOnce(&mut Change<'_>) -> Result<T>,
+) -> Result<(T, Done)> {
+    keys.refresh(connection)?;
+    let state = State::read(connection, keys)?;
+    let people = (keys.people.as_of(state.unwrap_or_default().root), false);
+    let mut change = Change {
+        people,
+        connection,
+        keys,
+        has_state: state.is_some(),
+        state: state.unwrap_or_default(),
+        removed: false,
+        member: replica::member_id(connection)?,
+        outgoing: true,
+        pending: Vec::new(),
+        scarce: false,
+        lines: Vec::new(),
+        touched: Vec::new(),
+        touched_ids: HashSet::new(),
+        touched_buckets: HashSet::new(),
+        settled: false,
+    };
+    let before = change.state.root;
+    // In a new file, which has no state row, everything but `clear` fails here.
+    let result = work(&mut change)?;
+    change.write_state()?;
+    keys.people.now(change.state.root, change.people.1);
+    let Change { removed, pending, lines, state, member, .. } = change;
+    let (roots, changed_alone) = ((before, state.root), member.is_none() && before != state.root);
+    Ok((result, Done { roots, removed, pending, changed_alone, entered: !lines.is_empty() }))
+}
+
+impl Change<'_> {
+    /// Empties the file and makes a new token of it, with these keys.
+    pub(super) fn clear(&mut self, wrapping: &Wrapping) -> Result<()> {
+        for table in format::TABLES {
+            self.connection.execute(&format!("DELETE FROM {table}"), []).map_err(sql)?;
+        }
+        self.state = State::default();
+        // The new token is in no cluster, even if the old one was.
+        self.member = None;
+        self.removed = true;
+        wrapping.save(self.connection, self.keys, 1, 0)?;
+        self.keys.save_ring(self.connection, self.keys.ring())?;
+        let query = "INSERT INTO meta (name, value) VALUES ('token', ?)";
+        self.connection.execute(query, [self.keys.token.0]).map_err(sql)?;
+        self.has_state = true;
+        self.state.save(self.connection, self.keys)
+    }
+
+    /// Whether this is written with room from the reserve (`Store::write_from_reserve`): leave out what is not needed.
+    pub fn is_room_scarce(&self) -> bool {
+        self.scarce
+    }
+
+    /// A record as this transaction sees it, with the stored element.
+    fn load_stored(&self, kind: Kind, id: Id) -> Result<Option<(Record, Vec<u8>)>> {
+        let bucket = self.check_bucket(id)?;
+        let Some((record, element)) = select(self.connection, kind, id)? else { return Ok(None) };
+        if !self.touched_ids.contains(&(kind, id)) {
+            match bucket {
+                Some(bucket) => bucket.check_contains(id, &element)?,
+                None => digest::check_indexed(self.connection, id, &element)?,
+            }
+            digest::check_element(self.connection, self.keys, &record, &element)?;
+        }
+        Ok(Some((record, element)))
+    }
+
+    /// Checks the bucket of an id, unless this transaction has changed something in it and so has checked it already.
+    fn check_bucket(&self, id: Id) -> Result<Option<digest::Bucket>> {
+        match self.touched_buckets.contains(&digest::bucket(id)) {
+            true => Ok(None),
+            false => digest::check_bucket(self.connection, id).map(Some),
+        }
+    }
+
+    /// A number that stays the same while no user's record changes; `None` once this transaction has changed one.
+    pub fn people(&self) -> Option<u64> {
+        (!self.people.1).then_some(self.people.0)
+    }
+
+    /// The headers of all objects of an owner.
+    pub fn owned(&mut self, owner: Id) -> Result<Vec<Header>> {
+        let mut found = Vec::new();
+        super::search::search(self.connection, Kind::Object, owner, &[], &mut found)?;
+        Ok(found)
+    }
+
+    /// After all records were removed: forgets which ones this transaction changed, and has their bytes cleared from
+    /// the log.
+    pub(super) fn forget_touched(&mut self) {
+        self.removed = true;
+        self.people.1 = true;
+        self.touched.clear();
+        self.touched_ids.clear();
+        self.touched_buckets.clear();
+    }
+
+    /// Notes that a record is about to change, and its present element. Checks the record the first time.
+    pub(super) fn touch(&mut self, kind: Kind, id: Id) -> Result<Option<Header>> {
+        self.check_state()?;
+        let stored = self.load_stored(kind, id)?;
+        self.people.1 |= kind != Kind::Object;
+        if self.touched_ids.insert((kind, id)) {
+            let old = stored.as_ref().map_or(Ok(Sum::default()), |(_, element)| Sum::from_bytes(element))?;
+            self.touched.push((kind, id, old));
+            self.touched_buckets.insert(digest::bucket(id));
+        }
+        Ok(stored.map(|(record, _)| record.header))
+    }
+
+    pub(super) fn check_state(&self) -> Result<()> {
+        if self.has_state { Ok(()) } else { State::load(self.connection, self.keys).map(drop) }
+    }
+
+    /// Inserts the data keys and terms of a record that has none in the file yet.
+    pub(super) fn insert_keys_and_terms(&self, row: &RecordRow) -> Result<()> {
+        self.insert_keys(row)?;
+        self.insert_terms(row.terms.iter().map(|term| (*term, row.record.header.id)))
+    }
+
+    fn insert_keys(&self, row: &RecordRow) -> Result<()> {
+        let mut keys = self.connection.prepare_cached("INSERT INTO keys VALUES (?, ?, ?)").map_err(sql)?;
+        for (holder, wrapped) in &row.keys {
+            keys.execute(params![row.record.header.id.0, holder.0, wrapped]).map_err(sql)?;
+        }
+        Ok(())
+    }
+
+    fn insert_terms(&self, new: impl IntoIterator<Item = ([u8; 16], Id)>) -> Result<()> {
+        let mut terms = self.connection.prepare_cached("INSERT INTO terms VALUES (?, ?)").map_err(sql)?;
+        for (term, object) in new {
+            terms.execute(params![term, object.0]).map_err(sql)?;
+        }
+        Ok(())
+    }
+
+    /// Inserts whole records, each under an id of its own that the file does not have yet. Their keys and terms must be
+    /// in the order of the file.
+    ///
+    /// The sum of each bucket is updated once for all records. Terms lie all over the file, so they are inserted in
+    /// their order there. So a page of a large file is written once, and not once for each record.
+    pub fn insert_whole(&mut self, rows: &[&RecordRow]) -> Result<()> {
+        self.check_state()?;
+        self.people.1 = true;
+        let (mut terms, mut sums) = (Vec::new(), BTreeMap::new());
+        for row in rows {
+            let header = row.record.header;
+            let bucket = digest::bucket(header.id);
+            self.check_bucket(header.id)?;
+            self.touched_buckets.insert(bucket);
+            let element = digest::element_of(self.keys, row)?;
+            self.insert_with(&header, &row.record.body, &element.to_bytes())?;
+            self.insert_keys(row)?;
+            terms.extend(row.terms.iter().map(|term| (*term, header.id)));
+            self.note_outgoing(header)?;
+            self.log_change(header.kind, header.id)?;
+            let sum = sums.entry(bucket).or_insert((header.id, Sum::default()));
+            sum.1 = sum.1.plus(element);
+        }
+        terms.sort_unstable();
+        self.insert_terms(terms)?;
+        for (id, sum) in sums.into_values() {
+            self.state.exchange(self.connection, self.keys, id, Sum::default(), sum)?;
+        }
+        self.state.records += rows.len() as u64;
+        self.settled |= !rows.is_empty();
+        Ok(())
+    }
+
+    /// Encrypts and writes a record. `header.version` must be one more than the present version, or 1 for a new record.
+    /// Otherwise somebody else was faster: `FunctionFailed`, and the transaction should end. A record with a new owner
+    /// gets a version that the former owner does not reach by changes on another host. `terms` are in the scope of
+    /// `header.owner`, and replace the record's former terms in all scopes.
+    pub fn put(&mut self, header: Header, key: BodyKey<'_>, plain: &[u8], terms: &[Term]) -> Result<()> {
+        let epoch = self.keys.epoch_of_new(&header);
+        let mut header = Header { author: self.author(), epoch, ..header.sealed_once() };
+        let before = self.touch(header.kind, header.id)?;
+        let present = before.map_or(0, |before| before.version);
+        if header.version != present + 1 {
+            return Err(
+                Error::FunctionFailed.because(format_args!("record {} was changed meanwhile", header.id))
+            );
+        }
+        if before.is_some_and(|before| before.owner != header.owner) {
+            header.version = (present / OF_AN_OWNER + 1) * OF_AN_OWNER;
+        }
+        let body = seal::seal(self.keys, &header, key, plain)?;
+        self.insert(&header, &body)?;
+        let mut forget = self.connection.prepare_cached("DELETE FROM terms WHERE object = ?").map_err(sql)?;
+        forget.execute([header.id.0]).map_err(sql)?;
+        self.write_terms(header.id, header.owner, terms)
+    }
+
+    /// Writes the row of a record. Its element is added at the end of the transaction.
+    pub(super) fn insert(&self, header: &Header, body: &[u8]) -> Result<()> {
+        self.insert_with(header, body, b"")
+    }
+
+    fn insert_with(&self, header: &Header, body: &[u8], element: &[u8]) -> Result<()> {
+        // A new version keeps the rowid, which orders search results. A new record gets NULL, and so the next rowid.
+        let query = "INSERT OR REPLACE INTO records \
+            (rowid, kind, id, version, epoch, author, owner, flags, bucket, element, body) VALUES \
+            ((SELECT rowid FROM records WHERE kind = ?1 AND id = ?2), ?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10)";
+        let mut statement = self.connection.prepare_cached(query).map_err(sql)?;
+        let written = statement.execute(params![
+            header.kind as u8,
+            header.id.0,
+            header.version as i64,
+            header.epoch,
+            header.author.0,
+            header.owner.0,
+            header.flags,
+            digest::bucket(header.id),
+            element,
+            body
+        ]);
+        written.map(drop).map_err(sql)
+    }
+
+    /// Adds terms of an object in one more scope, so that searches in this scope find it too.
+    pub fn add_terms(&mut self, object: Id, scope: Id, terms: &[Term]) -> Result<()> {
+        self.touch(Kind::Object, object)?;
+        self.write_terms(object, scope, terms)
+    }
+
+    /// Removes a term of an object from a scope, if it is there.
+    pub fn remove_term(&mut self, object: Id, scope: Id, term: &Term) -> Result<()> {
+        self.touch(Kind::Object, object)?;
+        let query = "DELETE FROM terms WHERE term = ? AND object = ?";
+        let mut forget = self.connection.prepare_cached(query).map_err(sql)?;
+        forget.execute(params![self.keys.term(scope, term), object.0]).map(drop).map_err(sql)
+    }
+
+    fn write_terms(&self, object: Id, scope: Id, terms: &[Term]) -> Result<()> {
+        let mut remember =
+            self.connection.prepare_cached("INSERT OR IGNORE INTO terms VALUES (?, ?)").map_err(sql)?;
+        for term in terms {
+            remember.execute(params![self.keys.term(scope, term), object.0]).map_err(sql)?;
+        }
+        Ok(())
+    }
+
+    /// Adds entries of the blind index that the object once had, and keeps the present ones.
+    pub fn put_terms_back(&mut self, object: Id, terms: &[[u8; 16]]) -> Result<()> {
+        self.touch(Kind::Object, object)?;
+        let mut remember =
+            self.connection.prepare_cached("INSERT OR IGNORE INTO terms VALUES (?, ?)").map_err(sql)?;
+        for term in terms {
+            remember.execute(params![term, object.0]).map_err(sql)?;
+        }
+        Ok(())
+    }
+
+    /// Sets a value that belongs to this one file and is of no use in another. It is no record, and not in the state
+    /// digest. The caller encrypts it.
+    pub fn set_local(&mut self, name: &str, value: &[u8]) -> Result<()> {
+        let insert = "INSERT OR REPLACE INTO meta (name, value) VALUES (?, ?)";
+        self.connection.execute(insert, params![name, value]).map_err(sql)?;
+        Ok(())
+    }
+
+    /// Stores an object's data key as wrapped for a holder. A key that this replaces counts as removed.
+    pub fn put_key(&mut self, object: Id, holder: Id, wrapped: &[u8]) -> Result<()> {
+        if !self.touched_ids.contains(&(Kind::Object, object)) {
+            self.touch(Kind::Object, object)?;
+        }
+        self.removed |= load_key(self.connection, object, holder)?.is_some();
+        let mut statement =
+            self.connection.prepare_cached("INSERT OR REPLACE INTO keys VALUES (?, ?, ?)").map_err(sql)?;
+        statement.execute(params![object.0, holder.0, wrapped]).map_err(sql)?;
+        Ok(())
+    }
+
+    /// Removes a holder's data key, and overwrites it in the file.
+    pub fn remove_key(&mut self, object: Id, holder: Id) -> Result<()> {
+        self.touch(Kind::Object, object)?;
+        self.removed = true;
+        let mut statement = self
+            .connection
+            .prepare_cached("DELETE FROM keys WHERE object = ? AND holder = ?")
+            .map_err(sql)?;
+        statement.execute(params![object.0, holder.0]).map_err(sql)?;
+        Ok(())
+    }
+
+    /// Removes a record with its terms and data keys, and overwrites them in the file. In a cluster, a record of kind
+    /// `Gone` takes its place, so that the other members remove it too.
+    pub fn remove(&mut self, kind: Kind, id: Id) -> Result<()> {
+        let Some(old) = self.touch(kind, id)? else { return Ok(()) };
+        self.erase(kind, id)?;
+        if self.member.is_some() { self.put_gone(old) } else { Ok(()) }
+    }
+
+    /// Removes the terms and data keys of a record that was passed to `touch`, and whose row is about to be replaced.
+    pub(super) fn erase_keys_and_terms(&mut self, id: Id) -> Result<()> {
+        self.removed = true;
+        for query in ["DELETE FROM terms WHERE object = ?", "DELETE FROM keys WHERE object = ?"] {
+            self.connection.prepare_cached(query).map_err(sql)?.execute([id.0]).map_err(sql)?;
+        }
+        Ok(())
+    }
+
+    /// Removes the rows of a record that was passed to `touch`.
+    pub(super) fn erase(&mut self, kind: Kind, id: Id) -> Result<()> {
+        self.erase_keys_and_terms(id)?;
+        let mut statement =
+            self.connection.prepare_cached("DELETE FROM records WHERE kind = ? AND id = ?").map_err(sql)?;
+        statement.execute(params![kind as u8, id.0]).map_err(sql)?;
+        Ok(())
+    }
+
+    /// Computes the new elements of the changed records, and writes the state row and the change log.
+    pub(super) fn write_state(&mut self) -> Result<()> {
+        if self.touched.is_empty() && !self.settled {
+            return if self.lines.is_empty() { Ok(()) } else { self.state.save(self.connection, self.keys) };
+        }
+        self.touched_ids.clear();
+        self.touched_buckets.clear();
+        for (kind, id, old) in std::mem::take(&mut self.touched) {
+            let new = match select(self.connection, kind, id)? {
+                Some((record, _)) => {
+                    let new = digest::element(self.connection, self.keys, &record)?;
+                    let mut statement = self
+                        .connection
+                        .prepare_cached("UPDATE records SET element = ? WHERE kind = ? AND id = ?")
+                        .map_err(sql)?;
+                    statement.execute(params![new.to_bytes(), kind as u8, id.0]).map_err(sql)?;
+                    self.note_outgoing(record.header)?;
+                    new
+                }
+                None => Sum::default(),
+            };
+            self.account((kind, id), old, new)?;
+        }
+        self.settled = false;
+        let mut prune = self
+            .connection
+            .prepare_cached(
+                "DELETE FROM changes WHERE seq <= (SELECT max(seq) FROM changes) - ?1 \
+                 AND (SELECT min(seq) FROM changes) <= (SELECT max(seq) FROM changes) - ?2",
+            )
+            .map_err(sql)?;
+        prune.execute([LOG_LENGTH, LOG_LENGTH + LOG_MORE]).map_err(sql)?;
+        self.state.save(self.connection, self.keys)
+    }
+
+    /// Replaces an element in the digest (zero stands for no record), and notes the change for other processes.
+    fn account(&mut self, (kind, id): (Kind, Id), old: Sum, new: Sum) -> Result<()> {
+        self.settled = true;
+        self.state.exchange(self.connection, self.keys, id, old, new)?;
+        match (old == Sum::default(), new == Sum::default()) {
+            (true, false) => self.state.records += 1,
+            (false, true) => self.state.records -= 1,
+            _ => {}
+        }
+        self.log_change(kind, id)
+    }
+
+    fn log_change(&self, kind: Kind, id: Id) -> Result<()> {
+        let mut log =
+            self.connection.prepare_cached("INSERT INTO changes (kind, id) VALUES (?, ?)").map_err(sql)?;
+        log.execute(params![kind as u8, id.0]).map(drop).map_err(sql)
+    }
+}
+
+impl Source for Change<'_> {
+    fn keys(&self) -> &Keys {
+        self.keys
+    }
+
+    fn look<T>(&self, mut work: impl FnMut(&Connection) -> Result<T>) -> Result<T> {
+        work(self.connection)
+    }
+
+    fn is_changed(&self, kind: Kind, id: Id) -> bool {
+        self.touched_ids.contains(&(kind, id))
+    }
+}
+
+impl ReadRecords for Change<'_> {
+    fn load(&self, kind: Kind, id: Id) -> Result<Option<Record>> {
+        Ok(self.load_stored(kind, id)?.map(|(record, _)| record))
+    }
+
+    fn open_body(&self, record: &Record, key: BodyKey<'_>) -> Result<Secret> {
+        seal::open(self.keys, record, key)
+    }
+}
+
+/// The ids that a query gives.
+pub fn ids(connection: &Connection, query: &str, values: impl rusqlite::Params) -> Result<Vec<Id>> {
+    let mut statement = connection.prepare_cached(query).map_err(sql)?;
+    let mut rows = statement.query(values).map_err(sql)?;
+    let mut found = Vec::new();
+    while let Some(row) = rows.next().map_err(sql)? {
+        found.push(row.get(0).map(Id).map_err(sql)?);
+    }
+    Ok(found)
+}
+
+pub fn load_key(connection: &Connection, object: Id, holder: Id) -> Result<Option<Vec<u8>>> {
+    let mut statement =
+        connection.prepare_cached("SELECT wrapped FROM keys WHERE object = ? AND holder = ?").map_err(sql)?;
+    statement.query_row(params![object.0, holder.0], |row| row.get(0)).optional().map_err(sql)
+}
+
+/// The change log after `since`.
+pub fn changes(connection: &Connection, keys: &Keys, since: u64) -> Result<Changes> {
+    State::load(connection, keys)?;
+    // As two queries each is one look-up in the tree. As one query for both, SQLite would read all rows.
+    let bounds =
+        "SELECT ifnull((SELECT min(seq) FROM changes), 0), ifnull((SELECT max(seq) FROM changes), 0)";
+    let mut bounds = connection.prepare_cached(bounds).map_err(sql)?;
+    let (oldest, newest): (i64, i64) =
+        bounds.query_row([], |row| Ok((row.get(0)?, row.get(1)?))).map_err(sql)?;
+    let mut changes = Changes { upto: newest as u64, ..Changes::default() };
+    if since == u64::MAX || since == changes.upto {
+        return Ok(changes);
+    }
+    if since > changes.upto || since + 1 < oldest as u64 {
+        changes.reset = true;
+        return Ok(changes);
+    }
+    let mut statement =
+        connection.prepare_cached("SELECT kind, id FROM changes WHERE seq > ?").map_err(sql)?;
+    let mut rows = statement.query([since as i64]).map_err(sql)?;
+    while let Some(row) = rows.next().map_err(sql)? {
+        let kind = Kind::from_row(row.get(0).map_err(sql)?)?;
+        changes.records.push((kind, row.get(1).map(Id).map_err(sql)?));
+    }
+    Ok(changes)
+}

@@ -1,0 +1,165 @@
+//! The numbered formats of the file: the tables of a new file, and the migrations from one format to the next.
+//!
+//! A file of an earlier format is read as it is, and migrated at its first write. To change the format, add the next
+//! migration to [`MIGRATIONS`] and a new table's name to [`TABLES`], and say in docs/file-format.md what is new.
+
+use super::connection::sql;
+use rusqlite::{Connection, ErrorCode, Transaction, TransactionBehavior};
+use std::path::Path;
+use strongroom_base::error::{Error, Result};
+
+/// "Strg": tells token files from other SQLite files.
+const APPLICATION_ID: i64 = 0x5374_7267;
+/// The format of the first release, which [`SCHEMA`] makes.
+const FIRST: i64 = 4;
+/// What is written now.
+const FORMAT: i64 = after(MIGRATIONS);
+
+/// Emptied when a token is made anew.
+pub const TABLES: &[&str] =
+    &["records", "keys", "terms", "digest", "changes", "audit", "meta", "outbox", "overruled"];
+
+/// SQL that brings a file from one format to the next. The first migration leads from 4 to 5.
+const MIGRATIONS: &[&str] = &[];
+
+const SCHEMA: &str = "
+CREATE TABLE meta (name TEXT PRIMARY KEY, value BLOB NOT NULL) STRICT, WITHOUT ROWID;
+CREATE TABLE records (
+    kind INTEGER NOT NULL, id BLOB NOT NULL, version INTEGER NOT NULL, epoch INTEGER NOT NULL,
+    author BLOB NOT NULL, owner BLOB NOT NULL, flags INTEGER NOT NULL,
+    bucket INTEGER NOT NULL, element BLOB NOT NULL, body BLOB NOT NULL,
+    PRIMARY KEY (kind, id)) STRICT;
+CREATE INDEX records_by_bucket ON records (bucket, element);
+CREATE INDEX records_by_owner ON records (kind, owner);
+CREATE TABLE keys (object BLOB NOT NULL, holder BLOB NOT NULL, wrapped BLOB NOT NULL,
+    PRIMARY KEY (object, holder)) STRICT, WITHOUT ROWID;
+CREATE TABLE terms (term BLOB NOT NULL, object BLOB NOT NULL, PRIMARY KEY (term, object)) STRICT, WITHOUT ROWID;
+CREATE INDEX terms_by_object ON terms (object);
+CREATE TABLE digest (bucket INTEGER PRIMARY KEY, sum BLOB NOT NULL) STRICT;
+CREATE TABLE changes (seq INTEGER PRIMARY KEY AUTOINCREMENT, kind INTEGER NOT NULL, id BLOB NOT NULL) STRICT;
+CREATE TABLE audit (sequence INTEGER PRIMARY KEY, body BLOB NOT NULL) STRICT;
+CREATE TABLE outbox (number INTEGER PRIMARY KEY AUTOINCREMENT, id BLOB NOT NULL UNIQUE) STRICT;
+CREATE TABLE overruled (number INTEGER PRIMARY KEY AUTOINCREMENT, id BLOB NOT NULL UNIQUE,
+    version INTEGER NOT NULL) STRICT;
+";
+
+/// The format that these migrations lead to.
+const fn after(migrations: &[&str]) -> i64 {
+    FIRST + migrations.len() as i64
+}
+
+/// The tables of a new file.
+pub fn make(connection: &Connection) -> Result<()> {
+    make_by(connection, MIGRATIONS)
+}
+
+fn make_by(connection: &Connection, migrations: &[&str]) -> Result<()> {
+    connection.execute_batch(SCHEMA).map_err(sql)?;
+    for migration in migrations {
+        connection.execute_batch(migration).map_err(sql)?;
+    }
+    connection.pragma_update(None, "application_id", APPLICATION_ID).map_err(sql)?;
+    connection.pragma_update(None, "user_version", after(migrations)).map_err(sql)
+}
+
+/// The format of a file.
+fn number(connection: &Connection) -> Result<i64> {
+    connection.pragma_query_value(None, "user_version", |row| row.get(0)).map_err(sql)
+}
+
+/// Brings an earlier file to the present format, whole or not at all. A program that knows only the earlier format
+/// refuses the file from then on.
+pub fn migrate(connection: &Connection) -> Result<()> {
+    migrate_by(connection, MIGRATIONS)
+}
+
+fn migrate_by(connection: &Connection, migrations: &[&str]) -> Result<()> {
+    if number(connection)? == after(migrations) {
+        return Ok(());
+    }
+    let transaction = Transaction::new_unchecked(connection, TransactionBehavior::Immediate).map_err(sql)?;
+    // Another process may have migrated the file meanwhile.
+    let done = usize::try_from(number(&transaction)? - FIRST).unwrap_or(usize::MAX);
+    for migration in migrations.get(done..).unwrap_or_default() {
+        transaction.execute_batch(migration).map_err(sql)?;
+    }
+    if done < migrations.len() {
+        transaction.pragma_update(None, "user_version", after(migrations)).map_err(sql)?;
+    }
+    transaction.commit().map_err(sql)
+}
+
+/// `TokenNotRecognized` when the file is not ours, or of a format that this version does not read.
+pub fn check(connection: &Connection, path: &Path) -> Result<()> {
+    let pragma = |name: &str| connection.pragma_query_value(None, name, |row| row.get::<_, i64>(0));
+    let not_ours = |why: &str| Error::TokenNotRecognized.because(format_args!("{}: {why}", path.display()));
+    let application = pragma("application_id").map_err(|error| match error.sqlite_error_code() {
+        Some(ErrorCode::NotADatabase) => not_ours("not a token file"),
+        _ => sql(error),
+    })?;
+    if application != APPLICATION_ID {
+        return Err(not_ours("not a Strongroom token file"));
+    }
+    // With auto_vacuum a file has pages of one more kind, which `vfs` would take for pages of a tree.
+    if pragma("auto_vacuum").map_err(sql)? != 0 {
+        return Err(not_ours(
+            "rewritten by SQLite with auto_vacuum, which is not its format: set it to 0 and VACUUM",
+        ));
+    }
+    match pragma("user_version").map_err(sql)? {
+        FIRST..=FORMAT => Ok(()),
+        newer if newer > FORMAT => Err(not_ours("made by a newer Strongroom")),
+        old @ 1..FIRST => {
+            Err(not_ours(&format!("of format {old}, which only builds before the first release made")))
+        }
+        _ => Err(not_ours("of an unknown format")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Migrations to two imagined later formats.
+    const LATER: &[&str] =
+        &["CREATE TABLE notes (text TEXT) STRICT;", "ALTER TABLE notes ADD COLUMN author BLOB;"];
+
+    fn new_file(migrations: &[&str]) -> Connection {
+        let file = Connection::open_in_memory().unwrap();
+        make_by(&file, migrations).unwrap();
+        file
+    }
+
+    /// What SQLite knows of the tables, and the format's number.
+    fn shape(file: &Connection) -> (Vec<(String, Option<String>)>, i64) {
+        let mut statement = file.prepare("SELECT name, sql FROM sqlite_master ORDER BY name").unwrap();
+        let rows = statement.query_map([], |row| Ok((row.get(0)?, row.get(1)?))).unwrap();
+        (rows.map(|row| row.unwrap()).collect(), number(file).unwrap())
+    }
+
+    #[test]
+    fn an_earlier_file_becomes_like_a_new_one() {
+        for done in 0..=LATER.len() {
+            let file = new_file(&LATER[..done]);
+            migrate_by(&file, LATER).unwrap();
+            assert_eq!(shape(&file), shape(&new_file(LATER)), "{done} migrations were done");
+        }
+    }
+
+    #[test]
+    fn a_migration_that_fails_changes_nothing() {
+        let file = new_file(&[]);
+        assert!(migrate_by(&file, &[LATER[0], "no SQL"]).is_err());
+        assert_eq!(shape(&file), shape(&new_file(&[])));
+    }
+
+    #[test]
+    fn files_of_other_formats_are_refused() {
+        let opens = |format: i64| {
+            let file = new_file(&[]);
+            file.pragma_update(None, "user_version", format).unwrap();
+            check(&file, Path::new("token.db")).is_ok()
+        };
+        assert_eq!((-1..=6).filter(|format| opens(*format)).collect::<Vec<_>>(), [4]);
+    }
+}

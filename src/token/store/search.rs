@@ -1,0 +1,231 @@
+//! Finding records: one by kind and id, many by the blind index.
+//!
+//! A search opens no record. So a damaged object is listed, too, and reports its damage when a program uses it.
+
+use super::connection::sql;
+use super::record::{HEADER, header};
+use super::seal::Keys;
+use super::{Change, Header, Id, Kind, Record, Term, change};
+use rusqlite::{Connection, OptionalExtension, Row, params};
+use std::collections::HashSet;
+use strongroom_base::error::{Error, Result};
+
+/// SQLite's rowid of a record: the order in which records were added to this file. It stays the same when a record is
+/// modified. It is not authenticated, and another host of a cluster has other values.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RowId(i64);
+
+impl Change<'_> {
+    /// The id of a record that begins with these bytes. It is not authenticated until the record is loaded.
+    pub fn id_with_prefix(&self, kind: Kind, prefix: &[u8]) -> Result<Option<Id>> {
+        let filled =
+            |filler: u8| -> [u8; 16] { std::array::from_fn(|at| prefix.get(at).copied().unwrap_or(filler)) };
+        let query = "SELECT id FROM records WHERE kind = ? AND id BETWEEN ? AND ? LIMIT 1";
+        let mut statement = self.connection.prepare_cached(query).map_err(sql)?;
+        statement
+            .query_row(params![kind as u8, filled(0), filled(0xff)], |row| row.get(0).map(Id))
+            .optional()
+            .map_err(sql)
+    }
+}
+
+/// A record with its stored element of the state digest.
+pub(super) fn select(connection: &Connection, kind: Kind, id: Id) -> Result<Option<(Record, Vec<u8>)>> {
+    Ok(select_with_row(connection, kind, id)?.map(|(record, element, _)| (record, element)))
+}
+
+pub(super) fn select_with_row(
+    connection: &Connection,
+    kind: Kind,
+    id: Id,
+) -> Result<Option<(Record, Vec<u8>, RowId)>> {
+    let query = format!("SELECT {HEADER}, body, element, rowid FROM records WHERE kind = ? AND id = ?");
+    let mut statement = connection.prepare_cached(&query).map_err(sql)?;
+    let read = |row: &rusqlite::Row<'_>| Ok((header(row), row.get(7)?, row.get(8)?, RowId(row.get(9)?)));
+    let found = statement.query_row(params![kind as u8, id.0], read).optional().map_err(sql)?;
+    found.map(|(header, body, element, row)| Ok((Record { header: header?, body }, element, row))).transpose()
+}
+
+/// The headers of all records of a kind.
+pub(super) fn list(connection: &Connection, kind: Kind) -> Result<Vec<Header>> {
+    let query = format!("SELECT {HEADER} FROM records WHERE kind = ?");
+    let mut statement = connection.prepare_cached(&query).map_err(sql)?;
+    let mut rows = statement.query([kind as u8]).map_err(sql)?;
+    let mut headers = Vec::new();
+    while let Some(row) = rows.next().map_err(sql)? {
+        headers.push(header(row)?);
+    }
+    Ok(headers)
+}
+
+/// What a search gives of each record that it finds.
+pub(super) trait Found: Sized {
+    const COLUMNS: &str;
+    /// The beginning of a query by terms, of which `t0` is the first.
+    fn by_term() -> String {
+        // CROSS JOIN keeps SQLite's planner from starting anywhere but at the first term.
+        format!(
+            "SELECT {} FROM terms t0 CROSS JOIN records r ON r.kind = ?1 AND r.id = t0.object",
+            Self::COLUMNS
+        )
+    }
+    fn read(row: &Row<'_>) -> Result<Self>;
+}
+
+impl Found for Header {
+    const COLUMNS: &str = HEADER;
+    fn read(row: &Row<'_>) -> Result<Header> {
+        header(row)
+    }
+}
+
+impl Found for Id {
+    const COLUMNS: &str = "id";
+    /// The kind is not checked: callers know what kind of record has the term.
+    fn by_term() -> String {
+        "SELECT object FROM terms t0".to_owned()
+    }
+    fn read(row: &Row<'_>) -> Result<Id> {
+        row.get(0).map(Id).map_err(sql)
+    }
+}
+
+/// As [`super::Store::find`].
+pub(super) fn find<T: Found>(
+    connection: &Connection,
+    keys: &Keys,
+    kind: Kind,
+    scopes: &[Id],
+    terms: &[Term],
+) -> Result<Vec<T>> {
+    let mut found = Vec::new();
+    for scope in scopes {
+        let hashes: Vec<_> = terms.iter().map(|term| keys.term(*scope, term)).collect();
+        search(connection, kind, *scope, &hashes, &mut found)?;
+    }
+    Ok(found)
+}
+
+/// Adds the records that have all these hashed terms. SQLite looks up the first one, and filters by the rest. Without
+/// hashes: the records of an owner, by [`RowId`]. (A hash includes its scope, so it needs no owner beside it.)
+pub(super) fn search<T: Found>(
+    connection: &Connection,
+    kind: Kind,
+    owner: Id,
+    hashes: &[[u8; 16]],
+    found: &mut Vec<T>,
+) -> Result<()> {
+    let mut query;
+    let mut values: Vec<rusqlite::types::Value> = vec![i64::from(kind as u8).into()];
+    if let Some(rest) = hashes.len().checked_sub(1) {
+        query = T::by_term() + " WHERE t0.term = ?2";
+        for number in 0..rest {
+            let parameter = number + 3;
+            query += &format!(
+                " AND EXISTS (SELECT 1 FROM terms WHERE term = ?{parameter} AND object = t0.object)"
+            );
+        }
+    } else {
+        query = format!("SELECT {} FROM records WHERE kind = ?1 AND owner = ?2 ORDER BY rowid", T::COLUMNS);
+        values.push(owner.0.to_vec().into());
+    }
+    let mut statement = connection.prepare_cached(&query).map_err(sql)?;
+    values.extend(hashes.iter().map(|hash| hash.to_vec().into()));
+    let mut rows = statement.query(rusqlite::params_from_iter(values)).map_err(sql)?;
+    while let Some(row) = rows.next().map_err(sql)? {
+        // There may be very many records. If memory runs out, the search fails and the program goes on.
+        found.try_reserve(1).map_err(|_| Error::HostMemory)?;
+        found.push(T::read(row)?);
+    }
+    Ok(())
+}
+
+/// The queries that list a user's objects. `keys` has no index by holder, so there are two plans with the same results.
+struct Plan {
+    /// The ids of the user's records by rowid, as one value with commas: a result row for each would cost a quarter more. Only
+    /// objects have a user as their owner.
+    owned: &'static str,
+    /// Objects whose data key, as wrapped for the user ?1, has another length than ?2. At least all that the user owns.
+    given: &'static str,
+}
+
+/// Does not read the records and data keys of other users.
+const BY_INDEX: Plan = Plan {
+    owned: "SELECT group_concat(id) FROM records INDEXED BY records_by_owner WHERE kind = 3 AND owner = ?",
+    given: "SELECT r.id FROM records r CROSS JOIN keys k ON k.object = r.id AND k.holder = ?1 \
+        WHERE r.kind = 3 AND r.owner = ?1 AND length(k.wrapped) <> ?2",
+};
+
+/// Reads both tables once. Less than half the cost for a user who owns the whole token.
+const BY_SCAN: Plan = Plan {
+    owned: "SELECT group_concat(id) FROM records NOT INDEXED WHERE owner = ?",
+    given: "SELECT object FROM keys WHERE length(wrapped) <> ?2 AND +holder = ?1",
+};
+
+/// An estimate from a few evenly spaced rows. Counting would cost a third of the list itself.
+fn owns_most_records(connection: &Connection, user: Id) -> Result<bool> {
+    const SAMPLES: i64 = 3;
+    let query = "SELECT owner FROM records WHERE rowid > (SELECT max(rowid) FROM records) / ?1 * ?2 LIMIT 1";
+    let mut statement = connection.prepare_cached(query).map_err(sql)?;
+    let mut owned = 0;
+    for sample in 1..=SAMPLES {
+        let is_user = |row: &Row<'_>| Ok(row.get_ref(0)?.as_bytes().is_ok_and(|owner| owner == user.0));
+        let is_owned = statement.query_row([SAMPLES + 1, sample], is_user).optional().map_err(sql)?;
+        owned += i64::from(is_owned == Some(true));
+    }
+    Ok(owned > SAMPLES / 2)
+}
+
+/// Runs [`Plan::owned`].
+fn concatenated_ids(connection: &Connection, query: &str, user: Id) -> Result<Vec<Id>> {
+    let mut statement = connection.prepare_cached(query).map_err(sql)?;
+    let mut rows = statement.query([user.0]).map_err(sql)?;
+    let Some(row) = rows.next().map_err(sql)? else { return Ok(Vec::new()) };
+    // NULL if the user has no objects.
+    let bytes = row.get_ref(0).map_err(sql)?.as_bytes().unwrap_or_default();
+    let (with_commas, last) = bytes.as_chunks::<17>();
+    let mut found = Vec::new();
+    found.try_reserve_exact(with_commas.len() + 1).map_err(|_| Error::HostMemory)?;
+    found.extend(with_commas.iter().map(|[id @ .., _comma]| Id(*id)));
+    if !bytes.is_empty() {
+        found.push(Id::from_bytes(last)?);
+    }
+    Ok(found)
+}
+
+/// As [`super::Store::objects_of`].
+pub(super) fn objects_of(
+    connection: &Connection,
+    keys: &Keys,
+    user: Id,
+    own_length: usize,
+    shared: &Term,
+) -> Result<(Vec<Id>, Vec<Id>)> {
+    let plan = if owns_most_records(connection, user)? { BY_SCAN } else { BY_INDEX };
+    let mut owned = concatenated_ids(connection, plan.owned, user)?;
+    let given = change::ids(connection, plan.given, params![user.0, own_length as i64])?;
+    let mut others = find(connection, keys, Kind::Object, &[user], std::slice::from_ref(shared))?;
+    if !given.is_empty() {
+        let given: HashSet<Id> = given.into_iter().collect();
+        others.extend(owned.extract_if(.., |id| given.contains(id)));
+    }
+    Ok((owned, by_row(connection, others)?))
+}
+
+/// Sorts objects by [`RowId`], and drops ids that have no record.
+fn by_row(connection: &Connection, objects: Vec<Id>) -> Result<Vec<Id>> {
+    if objects.is_empty() {
+        return Ok(objects);
+    }
+    let query = "SELECT rowid FROM records WHERE kind = ? AND id = ?";
+    let mut statement = connection.prepare_cached(query).map_err(sql)?;
+    let mut rows = Vec::new();
+    rows.try_reserve_exact(objects.len()).map_err(|_| Error::HostMemory)?;
+    for id in objects {
+        let row = statement.query_row(params![Kind::Object as u8, id.0], |row| row.get(0)).optional();
+        rows.extend(row.map_err(sql)?.map(|row| (RowId(row), id)));
+    }
+    rows.sort_unstable();
+    rows.dedup();
+    Ok(rows.into_iter().map(|(_, id)| id).collect())
+}

@@ -1,0 +1,335 @@
+//! Keeps SQLite away from descriptors that the program has closed, and whose numbers it may have reused.
+//!
+//! A daemon that closes all its descriptors also closes the token's, and releases the POSIX locks of the process. SQLite
+//! would go on to lock, write, truncate and close whatever has those numbers now. So each of its system calls first
+//! checks that the descriptor is still the one that it opened.
+//!
+//! A descriptor is recognised by its file offset, which is set to a unique value: SQLite uses only `pread` and `pwrite`.
+//! Device and inode would not do. Another process removes a log that nobody has locked, and the next file that the
+//! program creates can get both its inode and its descriptor number.
+//!
+//! When one descriptor is lost, all are *revoked*, because connections share their locks. Those that are still ours are
+//! closed, and every later call with a revoked number fails without reaching the kernel. The store then closes these
+//! connections and opens new ones ([`is_revoked`]).
+
+use super::index;
+use rusqlite::{Connection, ffi};
+use rustix::fs::{Mode, OFlags};
+use std::ffi::{CStr, c_char, c_int, c_void};
+use std::os::fd::{AsRawFd, OwnedFd, RawFd};
+use std::path::Path;
+use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use strongroom_crypto::random;
+
+/// The lowest offset that marks a descriptor. All are below 2 GiB, which every file system allows.
+const FIRST_OFFSET: i64 = 1 << 30;
+
+/// A regular file that SQLite has open.
+struct Tracked {
+    number: RawFd,
+    /// The offset that identifies the open file; `None` once it is revoked.
+    offset: Option<i64>,
+    /// A hash of the name of the token's file: the same for the file itself, its log and its index.
+    token: u64,
+}
+
+struct Table {
+    open: Vec<Tracked>,
+    /// How many descriptors were opened so far.
+    opened: u32,
+    /// How often the descriptors were revoked.
+    generation: u32,
+}
+
+/// Held for reading during each system call, so that [`Table::revoke`] closes no descriptor that is in use.
+static TABLE: RwLock<Table> = RwLock::new(Table { open: Vec::new(), opened: 0, generation: 0 });
+
+fn table() -> RwLockReadGuard<'static, Table> {
+    TABLE.read().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn table_mut() -> RwLockWriteGuard<'static, Table> {
+    TABLE.write().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Tracked {
+    fn is_ours(&self) -> bool {
+        // SAFETY: only numbers. This reads the offset, and changes nothing even if the descriptor is the program's.
+        self.offset == Some(unsafe { libc::lseek(self.number, 0, libc::SEEK_CUR) })
+    }
+
+    /// Closes the descriptor if it is still ours.
+    fn close(&mut self) {
+        if self.is_ours() {
+            // SAFETY: SQLite opened it, and cannot reach it from now on.
+            unsafe { libc::close(self.number) };
+        }
+        self.offset = None;
+    }
+}
+
+impl Table {
+    fn find(&self, number: RawFd) -> Option<&Tracked> {
+        self.open.iter().find(|tracked| tracked.number == number)
+    }
+
+    /// Revokes all descriptors if one was lost.
+    fn revoke_if_lost(&mut self) {
+        if self.open.iter().any(|tracked| tracked.offset.is_some() && !tracked.is_ours()) {
+            self.revoke();
+        }
+    }
+
+    fn revoke(&mut self) {
+        self.open.iter_mut().for_each(Tracked::close);
+        self.generation = self.generation.wrapping_add(1);
+    }
+
+    /// Occupies the free numbers that a new file must not get: those that SQLite still uses for revoked files, and
+    /// those of the standard streams. Moving the file afterwards would close it once, which releases its locks.
+    fn reserve_numbers(&self) -> Vec<OwnedFd> {
+        let open = || rustix::fs::open("/", OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok();
+        let is_unfit = |number| number <= libc::STDERR_FILENO || self.find(number).is_some();
+        std::iter::from_fn(open).take_while(|free| is_unfit(free.as_raw_fd())).collect()
+    }
+
+    /// A new offset. It starts at random, so that it differs from those of another copy of this library.
+    fn next_offset(&mut self) -> i64 {
+        if self.opened == 0 {
+            let mut start = [0; 4];
+            let _ = random::fill(&mut start);
+            self.opened = u32::from_le_bytes(start);
+        }
+        self.opened = self.opened.wrapping_add(1);
+        FIRST_OFFSET + i64::from(self.opened) % FIRST_OFFSET
+    }
+}
+
+/// How often the descriptors were revoked. State that belongs to an earlier generation is void.
+pub fn generation() -> u32 {
+    table().generation
+}
+
+/// Checks all descriptors, and revokes them if one was lost.
+pub fn check_all() {
+    table_mut().revoke_if_lost();
+}
+
+/// Closes all descriptors, so that every store opens its files again. The caller holds `GATE` for writing.
+pub fn revoke_all() {
+    table_mut().revoke();
+}
+
+/// Whether SQLite may use this descriptor, as far as is known without a system call.
+pub fn is_live(number: RawFd) -> bool {
+    table().find(number).is_none_or(|tracked| tracked.offset.is_some())
+}
+
+/// Whether this descriptor and all others of its token are still ours, and so the locks on them. Revokes them if not.
+pub fn is_intact(number: RawFd) -> bool {
+    let table = table();
+    let Some(this) = table.find(number) else { return true };
+    if this.offset.is_none() {
+        return false;
+    }
+    let is_lost = |other: &Tracked| other.token == this.token && other.offset.is_some() && !other.is_ours();
+    let lost = table.open.iter().any(is_lost);
+    drop(table);
+    if lost {
+        check_all();
+    }
+    !lost
+}
+
+/// Whether the connection has lost its descriptors. It can then only be closed, which touches no file.
+pub fn is_revoked(connection: &Connection) -> bool {
+    let mut file: *mut ffi::sqlite3_file = std::ptr::null_mut();
+    // SAFETY: an open connection, and room for the pointer to its file, which "unix" opened if it has methods.
+    unsafe {
+        let to = (&raw mut file).cast();
+        ffi::sqlite3_file_control(connection.handle(), std::ptr::null(), ffi::SQLITE_FCNTL_FILE_POINTER, to);
+        !file.is_null() && !(*file).pMethods.is_null() && !is_intact(index::descriptor(file))
+    }
+}
+
+/// Opens a file for SQLite by `open`, and tracks the descriptor. `name` is the name that SQLite asked for.
+pub fn track(name: &Path, open: impl FnOnce() -> RawFd) -> RawFd {
+    let mut table = table_mut();
+    table.revoke_if_lost();
+    let reserved = table.reserve_numbers();
+    let number = open();
+    let error = errno();
+    drop(reserved);
+    if number < 0 {
+        return fail(error);
+    }
+    if table.find(number).is_some() {
+        // Another thread of the program freed this number just now.
+        table.revoke();
+        // SAFETY: opened above, and given to nobody.
+        unsafe { libc::close(number) };
+        return fail(libc::EBADF);
+    }
+    let offset = table.next_offset();
+    // SQLite also opens folders and /dev/urandom, each for a moment.
+    // SAFETY: only numbers, and the descriptor was opened above.
+    if is_regular(number) && unsafe { libc::lseek(number, offset, libc::SEEK_SET) } == offset {
+        table.open.push(Tracked { number, offset: Some(offset), token: token_of(name) });
+    }
+    number
+}
+
+fn is_regular(number: RawFd) -> bool {
+    // SAFETY: the caller has just opened it.
+    let file = unsafe { std::os::fd::BorrowedFd::borrow_raw(number) };
+    rustix::fs::fstat(file).is_ok_and(|file| file.st_mode & libc::S_IFMT == libc::S_IFREG)
+}
+
+fn token_of(name: &Path) -> u64 {
+    use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+    let name = name.as_os_str().as_encoded_bytes();
+    let token = name.strip_suffix(b"-wal").or_else(|| name.strip_suffix(b"-shm")).unwrap_or(name);
+    BuildHasherDefault::<DefaultHasher>::default().hash_one(token)
+}
+
+fn errno() -> c_int {
+    std::io::Error::last_os_error().raw_os_error().unwrap_or(libc::EIO)
+}
+
+/// The result of a system call that failed with this error.
+fn fail<T: From<i8>>(error: c_int) -> T {
+    // SAFETY: the address of this thread's `errno`.
+    unsafe { *libc::__errno_location() = error };
+    T::from(-1)
+}
+
+/// Makes a system call with a descriptor of SQLite's, or fails with EBADF if that is not ours any more.
+pub fn guarded<T: From<i8>>(number: RawFd, call: impl FnOnce() -> T) -> T {
+    guarded_in_generation(number, |_| call())
+}
+
+fn guarded_in_generation<T: From<i8>>(number: RawFd, call: impl FnOnce(u32) -> T) -> T {
+    let table = table();
+    if table.find(number).is_none_or(Tracked::is_ours) {
+        let (result, error) = (call(table.generation), errno());
+        drop(table);
+        fail::<c_int>(error);
+        return result;
+    }
+    drop(table);
+    check_all();
+    fail(libc::EBADF)
+}
+
+unsafe extern "C" fn close(number: c_int) -> c_int {
+    let mut table = table_mut();
+    let Some(at) = table.open.iter().position(|tracked| tracked.number == number) else {
+        // SAFETY: a descriptor that SQLite opened for a moment.
+        return unsafe { libc::close(number) };
+    };
+    if table.open[at].offset.is_some() && !table.open[at].is_ours() {
+        table.revoke();
+    }
+    table.open.swap_remove(at).close();
+    0
+}
+
+/// SQLite shares locks, index and spare descriptors among all connections to one device and inode. A new connection must
+/// not share them with a revoked one that is still open, so each generation sees a device number of its own.
+fn separate(file: &mut libc::stat, generation: u32) {
+    file.st_dev ^= u64::from(generation).rotate_right(16);
+}
+
+unsafe extern "C" fn fstat(number: c_int, file: *mut libc::stat) -> c_int {
+    // SAFETY: SQLite's own arguments. The structure is read only after it was written.
+    guarded_in_generation(number, |generation| unsafe {
+        let result = libc::fstat(number, file);
+        if result == 0 {
+            separate(&mut *file, generation);
+        }
+        result
+    })
+}
+
+unsafe extern "C" fn stat(path: *const c_char, file: *mut libc::stat) -> c_int {
+    // SAFETY: as for `fstat`.
+    unsafe {
+        let result = libc::stat(path, file);
+        if result == 0 {
+            separate(&mut *file, generation());
+        }
+        result
+    }
+}
+
+/// SQLite passes at most one more argument. On Linux it arrives where a fixed one would.
+unsafe extern "C" fn fcntl(number: c_int, command: c_int, argument: *mut c_void) -> c_int {
+    // SAFETY: SQLite's own arguments.
+    guarded(number, || unsafe { libc::fcntl(number, command, argument) })
+}
+
+unsafe extern "C" fn mmap(
+    at: *mut c_void,
+    length: usize,
+    protection: c_int,
+    flags: c_int,
+    number: c_int,
+    offset: i64,
+) -> *mut c_void {
+    let mut mapped = libc::MAP_FAILED;
+    guarded(number, || {
+        // SAFETY: SQLite's own arguments.
+        mapped = unsafe { libc::mmap(at, length, protection, flags, number, offset) };
+        0
+    });
+    mapped
+}
+
+/// System calls that take the descriptor first, and need nothing but the check.
+macro_rules! guarded_calls {
+    ($($name:ident($($argument:ident: $type:ty),*) -> $result:ty;)*) => {$(
+        unsafe extern "C" fn $name(number: c_int, $($argument: $type),*) -> $result {
+            // SAFETY: SQLite's own arguments.
+            guarded(number, || unsafe { libc::$name(number, $($argument),*) })
+        }
+    )*};
+}
+
+guarded_calls! {
+    pread(to: *mut c_void, length: usize, at: i64) -> isize;
+    pwrite(from: *const c_void, length: usize, at: i64) -> isize;
+    ftruncate(length: i64) -> c_int;
+    fchmod(mode: libc::mode_t) -> c_int;
+    fchown(user: libc::uid_t, group: libc::gid_t) -> c_int;
+}
+
+/// Replaces the system calls of SQLite's "unix". `false` if SQLite refuses, or would move the file offset.
+///
+/// # Safety
+/// SQLite's own structure, before it has opened a file.
+pub unsafe fn install(unix: *mut ffi::sqlite3_vfs) -> bool {
+    let calls: [(&CStr, *const ()); 12] = [
+        (c"close", close as _),
+        (c"stat", stat as _),
+        (c"fstat", fstat as _),
+        (c"fcntl", fcntl as _),
+        (c"mmap", mmap as _),
+        (c"pread", pread as _),
+        (c"pread64", pread as _),
+        (c"pwrite", pwrite as _),
+        (c"pwrite64", pwrite as _),
+        (c"ftruncate", ftruncate as _),
+        (c"fchmod", fchmod as _),
+        (c"fchown", fchown as _),
+    ];
+    // SAFETY: SQLite keeps each function as one without arguments, and calls it as the system call of that name.
+    unsafe {
+        let (Some(get), Some(set)) = ((*unix).xGetSystemCall, (*unix).xSetSystemCall) else { return false };
+        let has = |name: &CStr| get(unix, name.as_ptr()).is_some();
+        let replace = |(name, call): (&CStr, *const ())| {
+            let call = std::mem::transmute::<*const (), unsafe extern "C" fn()>(call);
+            !has(name) || set(unix, name.as_ptr(), Some(call)) == ffi::SQLITE_OK
+        };
+        (has(c"pwrite") || has(c"pwrite64")) && calls.into_iter().all(replace)
+    }
+}

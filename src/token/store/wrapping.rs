@@ -1,0 +1,319 @@
+//! Wrappings of the file key, in the rows `seal-N` of `meta`. A provider's key opens each of them, like the key slots
+//! of a LUKS volume. The token's secrets (`ring`) are encrypted under the file key.
+//!
+//! A row has 134 bytes, numbers little-endian: version (1 byte, now 2), provider (1 byte), number u32, the number of
+//! the wrapping that it is to replace u32 (or 0), seconds since 1970 u64, salt 16, Argon2id KiB u32 and passes u32,
+//! nonce 12, the file key under AES-256-GCM (48; associated data: the token's id and all bytes before the nonce),
+//! HMAC-SHA-256 under a key derived from the file key (32). With the HMAC, a process that opened the token by one
+//! wrapping can check that nobody altered or forged another.
+
+use super::connection::{meta, sql};
+use super::provider::{self, Provider};
+use super::{Id, Keys};
+use rusqlite::Connection;
+use std::time::{SystemTime, UNIX_EPOCH};
+use strongroom_base::error::{Error, Result};
+use strongroom_crypto::aes::GcmKey;
+use strongroom_crypto::hash::Hmac;
+use strongroom_crypto::{Secret, random};
+use strongroom_model::config::{SealConfig, SlotConfig};
+
+const VERSION: u8 = 2;
+/// Where the nonce begins, and the HMAC.
+const NONCE_AT: usize = 42;
+const MAC_AT: usize = 102;
+const MEMORY_KIB: u32 = 65536;
+const PASSES: u32 = 3;
+/// How often the rows and the key are read again while somebody exchanges both.
+const ATTEMPTS: usize = 20;
+
+/// A provider's key, and how it is made, for a wrapping that is to be written.
+pub struct Wrapping {
+    key: Secret,
+    terms: Terms,
+}
+
+/// What a wrapping key is made with, besides the material.
+#[derive(Clone, Copy)]
+struct Terms {
+    provider: Provider,
+    salt: [u8; 16],
+    memory_kib: u32,
+    passes: u32,
+}
+
+/// A row as it lies in the file.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Row {
+    pub number: u32,
+    name: String,
+    bytes: Vec<u8>,
+}
+
+/// The clear fields of a valid row.
+pub struct Said {
+    pub provider: Provider,
+    /// Seconds since 1970.
+    pub made: u64,
+    /// The number of the wrapping that it is to replace, or 0.
+    pub replaces: u32,
+    terms: Terms,
+}
+
+/// An open wrapping.
+pub struct Opened {
+    seal: Secret,
+    pub(super) row: Row,
+    pub(super) material: Secret,
+}
+
+impl Opened {
+    pub fn number(&self) -> u32 {
+        self.row.number
+    }
+}
+
+impl Wrapping {
+    /// A wrapping with a new salt, under the configured key or passphrase. Makes a missing key file.
+    pub fn fresh(config: &SealConfig) -> Result<Wrapping> {
+        Wrapping::under(Provider::of(config), &provider::material_or_new(config)?)
+    }
+
+    /// A wrapping with a new salt, under this material.
+    pub fn under(provider: Provider, material: &Secret) -> Result<Wrapping> {
+        let mut salt = [0; 16];
+        random::fill(&mut salt)?;
+        let (memory_kib, passes) = match provider {
+            Provider::Key => (0, 0),
+            Provider::Passphrase => (MEMORY_KIB, PASSES),
+        };
+        let key = provider.stretch(material, &salt, memory_kib, passes)?;
+        Ok(Wrapping { key, terms: Terms { provider, salt, memory_kib, passes } })
+    }
+
+    pub fn provider(&self) -> Provider {
+        self.terms.provider
+    }
+
+    /// The bytes of the row, which wraps the file key of `keys`.
+    fn wrap(&self, keys: &Keys, number: u32, replaces: u32) -> Result<Vec<u8>> {
+        let made = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
+        let mut row = vec![VERSION, self.terms.provider as u8];
+        row.extend_from_slice(&number.to_le_bytes());
+        row.extend_from_slice(&replaces.to_le_bytes());
+        row.extend_from_slice(&made.to_le_bytes());
+        row.extend_from_slice(&self.terms.salt);
+        row.extend_from_slice(&self.terms.memory_kib.to_le_bytes());
+        row.extend_from_slice(&self.terms.passes.to_le_bytes());
+        let (mut nonce, mut sealed) = ([0; 12], [0; 48]);
+        random::fill(&mut nonce)?;
+        let associated = [&keys.token.0[..], &row].concat();
+        GcmKey::new(&self.key)?.seal(&nonce, &associated, 16, &keys.file, &mut sealed)?;
+        row.extend_from_slice(&nonce);
+        row.extend_from_slice(&sealed);
+        row.extend_from_slice(&Hmac::sha256(&keys.wrappings, &[&row]));
+        Ok(row)
+    }
+
+    /// Writes the row, and replaces one with the same number.
+    pub fn save(&self, connection: &Connection, keys: &Keys, number: u32, replaces: u32) -> Result<Row> {
+        let row = Row { number, name: format!("seal-{number}"), bytes: self.wrap(keys, number, replaces)? };
+        let mut statement =
+            connection.prepare("INSERT OR REPLACE INTO meta (name, value) VALUES (?, ?)").map_err(sql)?;
+        statement.execute(rusqlite::params![row.name, row.bytes]).map_err(sql)?;
+        Ok(row)
+    }
+}
+
+impl Row {
+    /// The clear fields; `None` if the row is damaged or of a newer version.
+    pub fn fields(&self) -> Option<Said> {
+        if self.bytes.len() != MAC_AT + 32 || self.bytes[0] != VERSION {
+            return None;
+        }
+        let terms = Terms {
+            provider: Provider::from_number(self.bytes[1])?,
+            salt: self.bytes[18..34].try_into().ok()?,
+            memory_kib: self.u32_at(34)?,
+            passes: self.u32_at(38)?,
+        };
+        // The costs of Argon2id are limited, so that nobody can fill this host's memory by editing the file.
+        let cheap = match terms.provider {
+            Provider::Key => true,
+            Provider::Passphrase => {
+                (8..=4 << 20).contains(&terms.memory_kib) && (1..=64).contains(&terms.passes)
+            }
+        };
+        let said =
+            Said { provider: terms.provider, made: self.u64_at(10)?, replaces: self.u32_at(6)?, terms };
+        (self.u32_at(2)? == self.number && cheap).then_some(said)
+    }
+
+    /// Whether this row is to replace one of `rows`: its exchange is in progress, or was broken off.
+    pub fn is_successor(&self, rows: &[Row]) -> bool {
+        let replaces = self.fields().map_or(0, |said| said.replaces);
+        replaces != 0 && rows.iter().any(|row| row.number == replaces)
+    }
+
+    fn u32_at(&self, at: usize) -> Option<u32> {
+        self.bytes.get(at..at + 4)?.try_into().map(u32::from_le_bytes).ok()
+    }
+
+    fn u64_at(&self, at: usize) -> Option<u64> {
+        self.bytes.get(at..at + 8)?.try_into().map(u64::from_le_bytes).ok()
+    }
+
+    /// Whether the row is valid and nobody has altered it.
+    pub fn intact(&self, keys: &Keys) -> bool {
+        let is_whole = |(row, mac): (&[u8], &[u8; 32])| Hmac::sha256(&keys.wrappings, &[row]) == *mac;
+        self.fields().is_some() && self.bytes.split_last_chunk().is_some_and(is_whole)
+    }
+
+    /// The file key, if this material opens the row.
+    fn open(&self, said: &Said, token: Id, material: &Secret) -> Result<Option<Secret>> {
+        let Terms { provider, salt, memory_kib, passes } = said.terms;
+        let key = provider.stretch(material, &salt, memory_kib, passes)?;
+        let (clear, rest) = self.bytes.split_at(NONCE_AT);
+        let associated = [&token.0[..], clear].concat();
+        let mut seal = Secret::zeroed(32);
+        let opened = GcmKey::new(&key)?.open(&rest[..12], &associated, 16, &rest[12..60], &mut seal);
+        Ok(opened.is_ok().then_some(seal))
+    }
+
+    /// Removes the row from the file.
+    pub fn delete(&self, connection: &Connection) -> Result<()> {
+        connection.execute("DELETE FROM meta WHERE name = ?", [&self.name]).map(drop).map_err(sql)
+    }
+}
+
+impl Opened {
+    /// Whether the row is still in the file, and the configured key or passphrase is still the one that opened it.
+    pub fn still_true(&self, rows: &[Row], config: &SealConfig) -> bool {
+        rows.contains(&self.row) && provider::material(config).is_ok_and(|now| now == self.material)
+    }
+}
+
+/// All rows, in the order of their numbers.
+pub fn rows(connection: &Connection) -> Result<Vec<Row>> {
+    let mut statement =
+        connection.prepare_cached("SELECT name, value FROM meta WHERE name GLOB 'seal-*'").map_err(sql)?;
+    let mut found = statement.query([]).map_err(sql)?;
+    let mut rows = Vec::new();
+    while let Some(row) = found.next().map_err(sql)? {
+        let name: String = row.get(0).map_err(sql)?;
+        // A row whose name has no valid number gets 0, which no valid row has.
+        let number = name["seal-".len()..].parse().unwrap_or(0);
+        rows.push(Row { number, name, bytes: row.get(1).map_err(sql)? });
+    }
+    rows.sort_by_key(|row| row.number);
+    Ok(rows)
+}
+
+/// The rows in the file, and the configured key or passphrase.
+#[derive(PartialEq, Eq)]
+struct Seen {
+    rows: Vec<Row>,
+    material: Secret,
+    /// Tried after `material`.
+    undecoded: Option<Secret>,
+}
+
+impl Seen {
+    /// Tries the rows one after the other. One that cannot be tried does not keep the others from opening: there may be
+    /// no memory for its Argon2id, for example.
+    fn open(&self, provider: Provider, token: Id) -> Result<Option<(Secret, Row)>> {
+        let mut failed = None;
+        let materials = std::iter::once(&self.material).chain(&self.undecoded);
+        for (material, row) in materials.flat_map(|material| self.rows.iter().map(move |row| (material, row)))
+        {
+            let Some(said) = row.fields().filter(|said| said.provider == provider) else { continue };
+            match row.open(&said, token, material) {
+                Ok(Some(seal)) => return Ok(Some((seal, row.clone()))),
+                Ok(None) => {}
+                Err(error) => failed = Some(error),
+            }
+        }
+        failed.map_or(Ok(None), Err)
+    }
+}
+
+fn missing() -> Error {
+    Error::DeviceError.because("the token file has no seal row")
+}
+
+/// The wrapping that the configured key or passphrase opens, if there is one. `TokenNotRecognized` if the key or
+/// passphrase is missing or invalid. `rows` reads the rows as they are now.
+pub fn find(rows: impl Fn() -> Result<Vec<Row>>, token: Id, config: &SealConfig) -> Result<Option<Opened>> {
+    let read = || {
+        let (rows, material) = (rows()?, provider::material(config)?);
+        Ok(Seen { rows, material, undecoded: provider::undecoded_material(config) })
+    };
+    let mut seen: Seen = read()?;
+    for _ in 0..ATTEMPTS {
+        if let Some((seal, row)) = seen.open(Provider::of(config), token)? {
+            return Ok(Some(Opened { seal, row, material: seen.material }));
+        }
+        // The key and the token's file are read one after the other, and somebody may be exchanging both just now.
+        let now = read()?;
+        if now == seen {
+            break;
+        }
+        seen = now;
+    }
+    Ok(None)
+}
+
+/// The keys of an open file: `TokenNotRecognized` with the reason in the log.
+pub fn unseal(connection: &Connection, config: &SlotConfig) -> Result<Keys> {
+    let token = Id::from_bytes(&meta(connection, "token")?.ok_or_else(missing)?)?;
+    let present = rows(connection)?;
+    let fits = |row: &Row| row.fields().is_some_and(|said| said.provider == Provider::of(&config.seal));
+    // If the token has no seal of the configured kind, a missing key is not the error to report.
+    let opened = match present.iter().any(fits) {
+        true => find(|| rows(connection), token, &config.seal)?,
+        false => None,
+    };
+    match opened {
+        Some(opened) => Keys::read(connection, token, opened.seal),
+        None => Err(why_not(&rows(connection)?, config)),
+    }
+}
+
+fn why_not(rows: &[Row], config: &SlotConfig) -> Error {
+    if rows.is_empty() {
+        return missing();
+    }
+    let wanted = Provider::of(&config.seal);
+    let (mut others, mut damaged) = (Vec::new(), Vec::new());
+    for row in rows {
+        match row.fields() {
+            None => damaged.push(row.number.to_string()),
+            Some(said) if said.provider != wanted => others.push(said.provider),
+            Some(_) => {}
+        }
+    }
+    let damaged = match damaged[..] {
+        [] => String::new(),
+        _ => format!("; seal {} in it is damaged or of a newer version", damaged.join(", ")),
+    };
+    let kind = |provider| if provider == Provider::Key { "key file" } else { "passphrase" };
+    let described = provider::described(&config.seal);
+    Error::TokenNotRecognized.because(match others.first() {
+        Some(other) if others.len() == rows.len() => format!(
+            "this token is sealed by a {}; the configuration says {}",
+            kind(*other),
+            described.split(' ').next().map_or("", |word| if word == "key" { "key file" } else { word })
+        ),
+        _ => format!(
+            "the seal key ({described}) does not open {}: use the one the token was made with, or the one of its \
+             last rotation; a copy of the file needs the key of its own day{damaged}",
+            config.path.display()
+        ),
+    })
+}
+
+/// One sentence for each row that was altered.
+pub fn faults(connection: &Connection, keys: &Keys) -> Result<Vec<String>> {
+    let altered = rows(connection)?.into_iter().filter(|row| !row.intact(keys));
+    Ok(altered.map(|row| format!("seal {} was altered", row.number)).collect())
+}

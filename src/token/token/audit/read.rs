@@ -1,0 +1,160 @@
+//! Reading the log. Officers read its entries; anyone who can open the file can check that it is complete.
+
+use crate::audit::chain::{Chain, Findings};
+use crate::audit::{Entry, Event, Person, Tip};
+use crate::store::{BodyKey, Kind, ReadRecords, Store};
+use crate::token::audit::prune::follows;
+use crate::token::audit::seed_in;
+use crate::token::transaction::Durable;
+use crate::token::{Access, Token, policy};
+use std::collections::BTreeSet;
+use strongroom_base::error::{Error, Result};
+use strongroom_crypto::ed25519::PrivateKey;
+use strongroom_model::object::Object;
+
+/// How many entries are read at once. So memory stays small, and no other reader waits long.
+pub(in crate::token) const BATCH: usize = 1000;
+
+/// Which entries are wanted. A field that is `None` allows all.
+#[derive(Clone, Debug, Default)]
+pub struct Filter {
+    /// Not before this time, in the form that entries have (RFC 3339, UTC).
+    pub since: Option<String>,
+    /// An event's name.
+    pub event: Option<String>,
+    /// Who did it, or to whom it was done.
+    pub user: Option<Named>,
+    /// An object's id.
+    pub object: Option<String>,
+}
+
+/// Users whom a name or an id means. An entry has the name of its time, so ids decide.
+#[derive(Clone, Debug, Default)]
+pub struct Named {
+    pub name: String,
+    pub ids: BTreeSet<String>,
+}
+
+impl Named {
+    /// Whether an entry's person is meant. One without an id typed a name that nobody had.
+    pub fn means(&self, person: &Person) -> bool {
+        self.ids.contains(&person.id) || person.id.is_empty() && person.name == self.name
+    }
+}
+
+impl Filter {
+    pub fn wants(&self, entry: &Entry) -> bool {
+        self.since.as_ref().is_none_or(|since| entry.time >= *since)
+            && self.event.as_ref().is_none_or(|event| entry.event == *event)
+            && self.user.as_ref().is_none_or(|user| entry.people().any(|person| user.means(person)))
+            && self.object.as_ref().is_none_or(|id| {
+                entry.objects.contains(id) || entry.details.values().any(|detail| detail == id)
+            })
+    }
+}
+
+/// The result of checking the whole log.
+#[derive(Clone, Debug, Default)]
+pub struct Verification {
+    pub found: Findings,
+    /// Whether the log still has the entry that somebody remembers; `None` when nobody asked.
+    pub holds: Option<bool>,
+}
+
+impl Token {
+    /// Passes the entries from number `from` on to `take`, in order, until it answers false. Answers the number to go
+    /// on from. `UserNotLoggedIn` unless an officer asks; `DeviceError` for an entry that does not open.
+    pub fn audit_lines(
+        &self,
+        access: Access<'_>,
+        from: u64,
+        mut take: impl FnMut(Entry, &[u8]) -> bool,
+    ) -> Result<u64> {
+        policy::may_manage(access, policy::Operation::ReadLog)?;
+        let (store, mut next) = (self.store()?, from.max(1));
+        loop {
+            let lines = store.lines(next, BATCH)?;
+            let full = lines.len() == BATCH;
+            for (sequence, line) in lines {
+                let entry = line.as_deref().and_then(|line| Some((Entry::parse(line)?, line)));
+                let (entry, line) = entry.ok_or_else(|| {
+                    Error::DeviceError.because(format_args!("entry {sequence} of the audit log was altered"))
+                })?;
+                next = sequence + 1;
+                if !take(entry, line) {
+                    return Ok(next);
+                }
+            }
+            if !full {
+                return Ok(next);
+            }
+        }
+    }
+
+    /// Whom a name or an id means in the log: the user who has it now, under all names that they had. If nobody has it:
+    /// everybody who had it earlier. Errors as for [`Token::audit_lines`].
+    pub fn audit_people(&self, access: Access<'_>, name: &str) -> Result<Named> {
+        policy::may_manage(access, policy::Operation::ReadLog)?;
+        let mut named = Named { name: name.to_owned(), ids: BTreeSet::new() };
+        if let Some(user) = self.user(name)? {
+            named.ids.insert(user.id.to_string());
+            return Ok(named);
+        }
+        self.audit_lines(access, 1, |entry, _| {
+            let had = entry.details.get("former").is_some_and(|former| former == name);
+            let renamed = entry.user.iter().filter(|_| had && entry.event == Event::UserRenamed.name());
+            let people = entry.people().filter(|person| person.name == name || person.id == name);
+            named.ids.extend(people.chain(renamed).map(|person| person.id.clone()));
+            true
+        })?;
+        named.ids.remove("");
+        Ok(named)
+    }
+
+    /// Signs the log as it is now. Only officers may do so.
+    pub fn audit_checkpoint(&self, access: Access<'_>) -> Result<()> {
+        policy::may_manage(access, policy::Operation::ReadLog)?;
+        self.write(&*self.store()?, Durable::AsConfigured, |change| change.checkpoint(access.login))
+    }
+
+    /// The public key (Ed25519, 32 bytes) that checkpoints are verified with; `None`: this host joined a cluster and
+    /// has not read the token's own record yet.
+    pub fn audit_key(&self) -> Result<Option<[u8; 32]>> {
+        public_key(&*self.store()?)
+    }
+
+    /// Checks the whole chain of entries, and compares its end with the one that the token's file notes. `remembered`
+    /// is an end of the log that someone kept elsewhere, and that this log must contain.
+    pub fn audit_verify(&self, remembered: Option<Tip>) -> Result<Verification> {
+        let store = self.store()?;
+        let log = store.log()?;
+        let mut chain = Chain::whole(store.token_id().to_string(), public_key(&store)?);
+        let (mut next, mut holds) = (1, remembered.map(|tip| tip == Tip::default()));
+        // Entries that are added meanwhile are left to the next check.
+        let end = log.tip.sequence.max(log.last);
+        loop {
+            let lines = store.lines(next, BATCH)?.into_iter().take_while(|(sequence, _)| *sequence <= end);
+            let before = next;
+            for (sequence, line) in lines {
+                next = sequence + 1;
+                match line {
+                    Some(line) => {
+                        chain.take(&line);
+                        holds = holds.map(|holds| holds || follows(sequence, &line, remembered));
+                    }
+                    None => chain.unreadable(sequence),
+                }
+            }
+            if next == before {
+                break;
+            }
+        }
+        Ok(Verification { found: chain.finish(Some(log.tip)), holds })
+    }
+}
+
+pub(in crate::token) fn public_key(store: &Store) -> Result<Option<[u8; 32]>> {
+    let Some(record) = store.load(Kind::Token, store.token_id())? else { return Ok(None) };
+    let seed = seed_in(&Object::decode(&store.open_body(&record, BodyKey::Seal)?)?)?;
+    Ok(Some(PrivateKey::new(&seed)?.public()))
+}

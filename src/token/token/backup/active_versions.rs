@@ -1,0 +1,368 @@
+//! Decides which version of each key is active after a restore.
+//!
+//! The restrictions record of a key outlives a restore and names the active version, but the restored records may be older
+//! than that record, or newer. The present active version stays if the restore leaves it alone and brings no newer one.
+//! Otherwise the key returns to its state in the backup, with the same active and pending versions.
+//!
+//! An officer cannot open a private key. All that is known of a version here is its id, whether its own record is retired,
+//! and its number if the restrictions or the audit log have it.
+
+use super::notices::RestoredKey;
+use super::restore::Restored;
+use crate::audit::Event;
+use crate::store::{Change, Header, Kind, ReadRecords, RecordRow, Store};
+use crate::token::audit::entries;
+use crate::token::objects::{restrictions, sharing};
+use crate::token::records::object::series_term;
+use std::collections::{BTreeMap, BTreeSet};
+use strongroom_base::error::Result;
+use strongroom_model::Id;
+use strongroom_model::object::restrictions::{ActiveVersion, Restrictions};
+
+/// What this host's audit log knows of rotations. It is incomplete if it was pruned, or if other hosts rotated keys.
+#[derive(Default)]
+pub(super) struct RotationLog {
+    numbers: BTreeMap<Id, u64>,
+    /// Versions that became active.
+    activated: BTreeSet<Id>,
+    /// Versions that got a successor.
+    rotated: BTreeSet<Id>,
+}
+
+impl RotationLog {
+    pub fn read(store: &Store) -> Result<RotationLog> {
+        let mut log = RotationLog::default();
+        entries(store, 1, &mut |_, entry| {
+            let detail = |name: &str| entry.details.get(name).filter(|_| entry.event == Event::Rotate.name());
+            let number = detail("version").and_then(|number| number.parse().ok());
+            let new = entry.objects.first().and_then(|id| Id::named(id.as_bytes()));
+            if let (Some(number), Some(new)) = (number, new) {
+                log.numbers.insert(new, number);
+                log.activated.extend(detail("begins").is_none().then_some(new));
+                log.rotated.extend(detail("from").and_then(|from| Id::named(from.as_bytes())));
+            }
+            true
+        })?;
+        Ok(log)
+    }
+
+    /// The first versions of the keys that were rotated.
+    fn first_versions(&self) -> impl Iterator<Item = Id> {
+        self.rotated.iter().copied().filter(|id| !self.numbers.contains_key(id))
+    }
+}
+
+/// A key in the token or in a backup.
+#[derive(Clone, Default)]
+struct KeyState {
+    restrictions: Restrictions,
+    /// Each version, and whether its own record is retired.
+    versions: BTreeMap<Id, bool>,
+    /// It may have been deleted.
+    active: Option<ActiveVersion>,
+}
+
+impl KeyState {
+    fn unretired(&self) -> impl Iterator<Item = Id> {
+        self.versions.iter().filter(|(_, retired)| !**retired).map(|(id, _)| *id)
+    }
+
+    fn is_active(&self, id: Id) -> bool {
+        self.active.is_some_and(|active| active.id == id.0)
+    }
+}
+
+/// One key before a restore and in the backup.
+struct Comparison<'a> {
+    series: Id,
+    log: &'a RotationLog,
+    before: &'a KeyState,
+    backup: KeyState,
+}
+
+impl<'a> Comparison<'a> {
+    fn new(series: Id, log: &'a RotationLog, before: &'a KeyState, backup: KeyState) -> Comparison<'a> {
+        let mut key = Comparison { series, log, before, backup };
+        key.backup.active = key.backup.restrictions.active().or_else(|| key.oldest_unretired());
+        key
+    }
+
+    fn number(&self, id: Id) -> Option<u64> {
+        let active =
+            [self.before.active, self.backup.active].into_iter().flatten().find(|one| one.id == id.0);
+        let logged = || self.log.numbers.get(&id).copied();
+        (id == self.series).then_some(1).or(active.map(|active| active.number)).or_else(logged)
+    }
+
+    /// The backup's active version, if it has no record of one. `None` if that cannot be told.
+    fn oldest_unretired(&self) -> Option<ActiveVersion> {
+        let all: Vec<_> = self.backup.unretired().map(|id| (self.number(id), id)).collect();
+        let (number, id) = match all[..] {
+            _ if all.contains(&(Some(1), self.series)) => (1, self.series),
+            // A number that is too low retires no later version.
+            [(None, id)] => (2, id),
+            _ => all.into_iter().min().and_then(|(number, id)| Some((number?, id)))?,
+        };
+        Some(ActiveVersion { number, id: id.0 })
+    }
+
+    /// Whether a version would be pending beside this active one. Versions with an unknown number count as newer.
+    fn is_newer(&self, id: Id, active: Option<ActiveVersion>) -> bool {
+        self.number(id).zip(active).is_none_or(|(number, active)| number > active.number)
+    }
+
+    /// Whether a version is active or pending in a state.
+    fn is_current(&self, state: &KeyState, id: Id) -> bool {
+        state.versions.get(&id) == Some(&false)
+            && !state.restrictions.is_marked_retired(id.0)
+            && (state.is_active(id) || self.is_newer(id, state.active))
+    }
+
+    /// Whether the key returns to its state in the backup. `exists`: whether a version exists after the restore.
+    fn reverts(&self, restored: &BTreeSet<Id>, exists: impl Fn(Id) -> bool) -> bool {
+        match self.before.active {
+            Some(now) if restored.contains(&Id(now.id)) => true,
+            Some(now) if exists(Id(now.id)) => self
+                .backup
+                .active
+                .is_some_and(|then| then.number > now.number && restored.contains(&Id(then.id))),
+            _ => restored.iter().any(|id| self.is_current(&self.backup, *id)),
+        }
+    }
+}
+
+/// A key that has another active version than before the restore.
+pub(super) struct ChangedKey {
+    /// Its position in the notices.
+    pub notice: usize,
+    /// The active version and then the pending ones, with their numbers if known.
+    pub current: Vec<(Id, Option<u64>)>,
+    /// The number of the version that was active before.
+    pub previous_number: u64,
+}
+
+/// The keys that were ever rotated, as they are before a restore.
+pub(super) struct ActiveVersions<'a> {
+    log: &'a RotationLog,
+    before: BTreeMap<Id, KeyState>,
+    in_backup: BTreeMap<Id, Restrictions>,
+    /// For a key that may be restored in part, all its versions in the backup.
+    backup_versions: BTreeMap<Id, BTreeMap<Id, bool>>,
+}
+
+impl<'a> ActiveVersions<'a> {
+    /// Call this before anything is restored. `only`: the one key that is concerned.
+    pub fn read(change: &Change<'_>, log: &'a RotationLog, only: Option<Id>) -> Result<ActiveVersions<'a>> {
+        let mut recorded = restrictions::by_series(change, &restrictions::rows(change)?)?;
+        let rotated = recorded.iter().filter(|(_, said)| said.active().is_some()).map(|(series, _)| *series);
+        let all: BTreeSet<Id> = match only {
+            Some(series) => [series].into(),
+            None => rotated.chain(log.first_versions()).collect(),
+        };
+        let (scopes, mut before) = (scopes(change)?, BTreeMap::new());
+        for series in all {
+            let restrictions = recorded.remove(&series).unwrap_or_default();
+            let mut key =
+                KeyState { restrictions, versions: versions(change, &scopes, series)?, active: None };
+            // Builds without restrictions records leave only the log to tell an active version from a pending one.
+            let activated = key.unretired().filter(|id| log.activated.contains(id));
+            let (number, id) =
+                activated.filter_map(|id| Some((*log.numbers.get(&id)?, id))).max().unwrap_or((1, series));
+            key.active = key.restrictions.active().or(Some(ActiveVersion { number, id: id.0 }));
+            before.insert(series, key);
+        }
+        Ok(ActiveVersions { log, before, in_backup: BTreeMap::new(), backup_versions: BTreeMap::new() })
+    }
+
+    /// Takes the backup's restrictions records.
+    pub fn compare_with(&mut self, change: &Change<'_>, records: &[RecordRow]) -> Result<()> {
+        self.in_backup = restrictions::by_series(change, records)?;
+        Ok(())
+    }
+
+    /// Takes all versions that the backup has of a key, including those that will not be restored.
+    pub fn set_backup_versions(&mut self, series: Id, rows: &[RecordRow]) {
+        let headers = rows.iter().map(|row| &row.record.header);
+        self.backup_versions.insert(series, headers.map(|one| (one.id, sharing::is_retired(one))).collect());
+    }
+
+    /// The further versions that a restore of `restored` must replace, because they change places with those. Call
+    /// [`Self::set_backup_versions`] first.
+    pub fn also_needed(&self, series: Id, restored: &BTreeSet<Id>) -> Vec<Id> {
+        let Some(before) = self.before.get(&series) else { return Vec::new() };
+        let key =
+            self.compare(series, before, self.backup_versions.get(&series).cloned().unwrap_or_default());
+        let is_same = before.active.map(|one| one.id) == key.backup.active.map(|one| one.id);
+        if is_same || !key.reverts(restored, |id| before.versions.contains_key(&id)) {
+            return Vec::new();
+        }
+        let is_needed = |id: &Id| before.versions.contains_key(id) && !restored.contains(id);
+        key.backup.unretired().filter(|id| key.is_current(&key.backup, *id)).filter(is_needed).collect()
+    }
+
+    fn compare<'s>(
+        &'s self,
+        series: Id,
+        before: &'s KeyState,
+        versions: BTreeMap<Id, bool>,
+    ) -> Comparison<'s> {
+        let restrictions = self.in_backup.get(&series).cloned().unwrap_or_default();
+        Comparison::new(series, self.log, before, KeyState { restrictions, versions, active: None })
+    }
+
+    /// Records the active version of each restored key, after its records are stored and the restrictions are merged.
+    /// `is_restored`: whether an object is now as in the backup.
+    pub fn record(
+        &self,
+        change: &mut Change<'_>,
+        is_restored: impl Fn(Id) -> bool,
+        result: &mut Restored,
+    ) -> Result<Vec<ChangedKey>> {
+        let rotated = self.in_backup.iter().filter(|(_, said)| said.active().is_some());
+        let all: BTreeSet<Id> =
+            rotated.map(|(series, _)| series).chain(self.before.keys()).copied().collect();
+        let (scopes, mut changed) = (scopes(change)?, Vec::new());
+        self.mark_outdated_attributes(change, &scopes, &is_restored)?;
+        for series in all {
+            let after = versions(change, &scopes, series)?;
+            let restored: BTreeSet<Id> = after.keys().copied().filter(|id| is_restored(*id)).collect();
+            if restored.is_empty() {
+                continue;
+            }
+            let never_rotated =
+                KeyState { active: Some(ActiveVersion { number: 1, id: series.0 }), ..KeyState::default() };
+            let before = self.before.get(&series).unwrap_or(&never_rotated);
+            let in_backup = self.backup_versions.get(&series).cloned().unwrap_or_else(|| {
+                // A restore of a user leaves out a first version that has another owner. If that is still active, it
+                // was active in the backup too.
+                let is_known = |id: &Id| restored.contains(id) || *id == series && before.is_active(series);
+                after.clone().into_iter().filter(|(id, _)| is_known(id)).collect()
+            });
+            changed
+                .extend(self.compare(series, before, in_backup).record(change, &restored, &after, result)?);
+        }
+        Ok(changed)
+    }
+
+    /// Where an owner changed restrictions after the backup, the restored attributes are older than the restrictions record,
+    /// whichever build wrote them.
+    fn mark_outdated_attributes(
+        &self,
+        change: &mut Change<'_>,
+        scopes: &[Id],
+        is_restored: impl Fn(Id) -> bool,
+    ) -> Result<()> {
+        let none = Restrictions::default();
+        for (series, said) in restrictions::by_series(change, &restrictions::rows(change)?)? {
+            if !said.changed_since(self.in_backup.get(&series).unwrap_or(&none)) {
+                continue;
+            }
+            for header in headers(change, scopes, series)?.iter().filter(|header| is_restored(header.id)) {
+                change.add_terms(header.id, header.owner, &[restrictions::reconciled_term()])?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Comparison<'_> {
+    /// `after`: the key's versions after the restore.
+    fn record(
+        &self,
+        change: &mut Change<'_>,
+        restored: &BTreeSet<Id>,
+        after: &BTreeMap<Id, bool>,
+        result: &mut Restored,
+    ) -> Result<Option<ChangedKey>> {
+        let (before, backup) = (self.before, &self.backup);
+        let reverts = self.reverts(restored, |id| after.contains_key(&id));
+        let active = if reverts { backup.active } else { before.active };
+        let unretired: Vec<Id> = after.iter().filter(|(_, retired)| !**retired).map(|(id, _)| *id).collect();
+        let is_active = |id: Id| active.is_some_and(|active| active.id == id.0);
+        let is_pending = |id: Id| {
+            let state = if restored.contains(&id) { backup } else { before };
+            self.is_current(state, id) && !state.is_active(id) && self.is_newer(id, active)
+        };
+        let mut current: Vec<Id> =
+            unretired.iter().copied().filter(|id| is_active(*id) || is_pending(*id)).collect();
+        current.sort_by_key(|id| (!is_active(*id), self.number(*id)));
+
+        let compromised_below =
+            before.restrictions.compromised_below().max(backup.restrictions.compromised_below());
+        let is_compromised = |id: &Id| {
+            let number = self.number(*id).or(active.map(|active| active.number + 1));
+            !before.is_active(*id)
+                && !self.is_current(before, *id)
+                && number.is_some_and(|n| n < compromised_below)
+        };
+        let suspended: Vec<Id> = current.iter().copied().filter(is_compromised).collect();
+        let is_changed = before.active.map(|one| one.id) != active.map(|one| one.id);
+        restrictions::update(change, self.series, |said, speaker| {
+            // A key that was never rotated needs no record.
+            let is_implied =
+                !is_changed && said.active().is_none() && active.is_some_and(|one| one.number == 1);
+            match active {
+                Some(active) if !is_implied && said.active() != Some(active) => {
+                    said.restore_active(speaker, active, [&before.restrictions, &backup.restrictions]);
+                }
+                None if !current.is_empty() => said.lose_place(),
+                _ => {}
+            }
+            for id in &unretired {
+                said.mark_retired(speaker, id.0, !current.contains(id) && self.is_newer(*id, active));
+            }
+            suspended.iter().for_each(|id| said.suspend(speaker, id.0));
+        })?;
+
+        let first = current.first().map(Id::to_string);
+        let (versions, suspended) = (names(after.keys()), names(&suspended));
+        for object in result.returned.objects.iter_mut().filter(|object| versions.contains(&object.id)) {
+            object.in_place = first.clone().filter(|first| *first != object.id);
+            object.suspended |= suspended.contains(&object.id);
+        }
+        if !is_changed && suspended.is_empty() && first.is_some() {
+            return Ok(None);
+        }
+        let notices = &mut result.notices.keys;
+        notices.push(RestoredKey {
+            key: self.series.to_string(),
+            label: None,
+            active: first,
+            previous: before
+                .active
+                .map(|one| Id(one.id))
+                .filter(|id| before.versions.contains_key(id))
+                .map(|id| id.to_string()),
+            suspended,
+        });
+        let current: Vec<_> = current.into_iter().map(|id| (id, self.number(id))).collect();
+        let previous_number = before.active.map_or(1, |one| one.number);
+        let changed = ChangedKey { notice: notices.len() - 1, current, previous_number };
+        Ok(Some(changed).filter(|key| is_changed && !key.current.is_empty()))
+    }
+}
+
+fn names<'a>(ids: impl IntoIterator<Item = &'a Id>) -> Vec<String> {
+    ids.into_iter().map(Id::to_string).collect()
+}
+
+/// The scopes of the blind index in which keys are found: each user's, and that of public objects.
+pub(super) fn scopes(records: &impl ReadRecords) -> Result<Vec<Id>> {
+    Ok(records.list(Kind::User)?.into_iter().map(|user| user.id).chain([Id::NONE]).collect())
+}
+
+/// The stored versions of a key, and whether each one's own record is retired.
+fn versions(change: &Change<'_>, scopes: &[Id], series: Id) -> Result<BTreeMap<Id, bool>> {
+    Ok(headers(change, scopes, series)?
+        .iter()
+        .map(|header| (header.id, sharing::is_retired(header)))
+        .collect())
+}
+
+/// The headers of a key's versions, some of them twice.
+fn headers(change: &Change<'_>, scopes: &[Id], series: Id) -> Result<Vec<Header>> {
+    let mut headers = change.find(Kind::Object, scopes, &[series_term(series)])?;
+    // A damaged record must not stand in the way of its restore.
+    headers.extend(change.load(Kind::Object, series).ok().flatten().map(|first| first.header));
+    Ok(headers)
+}

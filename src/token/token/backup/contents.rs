@@ -1,0 +1,238 @@
+//! Reads a backup to its end and checks all that can be checked: the stream, each record against the state digest, the
+//! audit log's chain and signatures.
+
+use super::compare::Comparing;
+use super::header::{BackupFile, Header};
+use super::recipients::Secrets;
+use super::rows;
+use crate::audit::Tip;
+use crate::audit::chain::{Chain, Findings};
+use crate::store::{Check, Identity, Kind, RecordRow, Row};
+use crate::token::Token;
+use crate::token::audit::seed_in;
+use crate::token::objects::restrictions;
+use crate::token::records::client;
+use crate::token::records::user::User;
+use cryptoki_sys::*;
+use serde::Serialize;
+use std::collections::BTreeMap;
+use std::path::Path;
+use strongroom_base::error::{Error, Result};
+use strongroom_base::format::hex;
+use strongroom_crypto::Hash;
+use strongroom_crypto::ed25519::PrivateKey;
+use strongroom_model::Id;
+use strongroom_model::object::Object;
+use strongroom_model::token::Role;
+
+/// What is inside a backup, in numbers.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct Counts {
+    pub officers: u64,
+    pub users: u64,
+    pub private_keys: u64,
+    pub public_keys: u64,
+    pub secret_keys: u64,
+    pub certificates: u64,
+    pub other_objects: u64,
+    /// Data keys for users with whom an object is shared.
+    pub shares: u64,
+    /// Entries of the audit log.
+    pub entries: u64,
+    /// Members of the cluster that the token was in; 0 when it was in none.
+    pub members: u64,
+}
+
+impl Counts {
+    pub fn objects(&self) -> u64 {
+        let keys = self.private_keys + self.public_keys + self.secret_keys;
+        keys + self.certificates + self.other_objects
+    }
+
+    fn object(&mut self, check: &Check, row: &RecordRow) {
+        let is = |class: CK_OBJECT_CLASS| check.has_term(row, &(CKA_CLASS, class.to_le_bytes().to_vec()));
+        // Private objects stay encrypted. Whoever has the seal key can still read their class in the index.
+        let count = match () {
+            () if is(CKO_PRIVATE_KEY) => &mut self.private_keys,
+            () if is(CKO_PUBLIC_KEY) => &mut self.public_keys,
+            () if is(CKO_SECRET_KEY) => &mut self.secret_keys,
+            () if is(CKO_CERTIFICATE) => &mut self.certificates,
+            () => &mut self.other_objects,
+        };
+        *count += 1;
+        let owner = row.record.header.owner;
+        self.shares += row.keys.iter().filter(|(holder, _)| *holder != owner).count() as u64;
+    }
+}
+
+/// A backup that was read to its end and is complete.
+pub struct Contents {
+    pub header: Header,
+    pub identity: Identity,
+    pub tip: Tip,
+    pub counts: Counts,
+    /// The key that verifies the log inside (Ed25519). `None`: the token's own record is not in the backup.
+    pub audit_key: Option<[u8; 32]>,
+    pub(super) people: BTreeMap<Id, User>,
+    /// Users' logout counters, also those of deleted users.
+    pub(super) logouts: Vec<(Id, u64)>,
+}
+
+impl Contents {
+    /// Checks that this reading was of the same file as the one before.
+    pub(super) fn is_still(&self, before: &Contents) -> Result<()> {
+        let same = self.header == before.header && self.identity.state == before.identity.state;
+        if same { Ok(()) } else { Err(Error::FunctionFailed.because("the backup was exchanged meanwhile")) }
+    }
+
+    /// SHA-256 of the audit key, for people to compare with one that they noted: whoever has the public half of a
+    /// recovery key can make a backup for it.
+    pub fn fingerprint(&self) -> Option<String> {
+        self.audit_key.map(|key| format!("SHA256:{}", hex(&Hash::Sha256.digest(&key))))
+    }
+
+    pub(super) fn named(&self, name: &str) -> Option<&User> {
+        self.people.values().find(|user| user.name == name)
+    }
+}
+
+/// Reads a backup to its end. `ArgumentsBad`, `EncryptedDataInvalid` or `DeviceError` when it is no complete backup,
+/// `PinIncorrect` when these secrets do not open it. `take` gets the rows before the backup is known to be complete.
+/// `watch` gets the bytes that are done, and all.
+pub(super) fn read(
+    path: &Path,
+    secrets: &Secrets,
+    watch: &mut dyn FnMut(u64, u64),
+    take: &mut dyn FnMut(&Reading, &Row) -> Result<()>,
+) -> Result<Contents> {
+    let (header, mut stream) = BackupFile::open(path)?.unlock(secrets)?;
+    let invalid = |why: &str| Error::EncryptedDataInvalid.because(format_args!("{}: {why}", path.display()));
+    let Some(Row::Identity(identity)) = rows::read(&mut stream)? else {
+        return Err(invalid("the backup does not begin with a token"));
+    };
+    let check = Check::new(&identity)?;
+    let tip = check.tip();
+    if !header.is_of(identity.token) || !header.tip_is(tip) {
+        return Err(invalid("the header is not that of the token inside"));
+    }
+    let chain = Chain::whole(identity.token.to_string(), None);
+    let mut reading = Reading {
+        check,
+        chain,
+        counts: Counts::default(),
+        audit_key: None,
+        people: BTreeMap::new(),
+        logouts: Vec::new(),
+    };
+    take(&reading, &Row::Identity(identity.clone()))?;
+    while let Some(row) = rows::read(&mut stream)? {
+        reading.row(&identity, &row)?;
+        take(&reading, &row)?;
+        watch(stream.done(), stream.all);
+    }
+    let Reading { check, chain, counts, audit_key, people, logouts } = reading;
+    check.finish()?;
+    let Findings { faults, .. } = chain.finish(Some(tip));
+    match faults.first() {
+        Some(fault) => Err(Error::DeviceError.because(format_args!("the audit log inside: {fault}"))),
+        None => Ok(Contents { header, identity, tip, counts, audit_key, people, logouts }),
+    }
+}
+
+/// A backup as far as it was read.
+pub(super) struct Reading {
+    pub check: Check,
+    chain: Chain,
+    counts: Counts,
+    audit_key: Option<[u8; 32]>,
+    pub people: BTreeMap<Id, User>,
+    logouts: Vec<(Id, u64)>,
+}
+
+impl Reading {
+    fn row(&mut self, identity: &Identity, row: &Row) -> Result<()> {
+        match row {
+            Row::Identity(_) => Err(Error::EncryptedDataInvalid.because("a backup of two tokens")),
+            Row::Record(row) => {
+                self.check.record(row)?;
+                self.record(identity, row)
+            }
+            Row::Line(sequence, body) => {
+                let line = self.check.line(*sequence, body)?;
+                self.counts.entries += 1;
+                self.chain.take(&line);
+                Ok(())
+            }
+        }
+    }
+
+    fn record(&mut self, identity: &Identity, row: &RecordRow) -> Result<()> {
+        match row.record.header.kind {
+            Kind::Object if restrictions::is_record(row.record.header.id) => {}
+            Kind::Object if client::is_record(&row.record.header) => {
+                self.logouts.extend(client::logout_counter(&row.record.header));
+            }
+            Kind::Object => self.counts.object(&self.check, row),
+            Kind::User => {
+                let user = User::decode(row.record.header, &self.check.open(&row.record)?)?;
+                let officer = user.role == Role::Officer;
+                *if officer { &mut self.counts.officers } else { &mut self.counts.users } += 1;
+                self.people.insert(user.header.id, user);
+            }
+            Kind::Token => {
+                let seed = seed_in(&Object::decode(&self.check.open(&row.record)?)?)?;
+                self.audit_key = Some(PrivateKey::new(&seed)?.public());
+                self.chain = Chain::whole(identity.token.to_string(), self.audit_key);
+            }
+            Kind::Member => self.counts.members += 1,
+            Kind::Gone | Kind::Epoch => {}
+        }
+        Ok(())
+    }
+}
+
+/// A backup that was checked, and whether it can be restored over the present token without force.
+pub struct Verified {
+    pub contents: Contents,
+    /// If it cannot, why, in words for people. `None`: there is no present token.
+    pub over_present: Option<std::result::Result<(), String>>,
+}
+
+impl Token {
+    /// Reads a backup to its end and counts what is inside, but shows none of it. This needs no login: whoever has the
+    /// secret has the backup.
+    pub fn verify_backup(
+        &self,
+        path: &Path,
+        secrets: &Secrets,
+        watch: &mut dyn FnMut(u64, u64),
+    ) -> Result<Verified> {
+        let store = if self.is_made() { Some(self.store()) } else { None };
+        let mut comparing = match &store {
+            Some(Ok(store)) => Comparing::new(store).ok(),
+            _ => None,
+        };
+        let contents = read(path, secrets, watch, &mut |reading, row| {
+            comparing.as_mut().map_or(Ok(()), |comparing| comparing.take(reading, row))
+        })?;
+        let unusable = || Err("the present token cannot be used".to_owned());
+        let over_present = match (&store, comparing) {
+            (None, _) => None,
+            (Some(Ok(store)), _) if !store.is(&contents.identity) => {
+                Some(Err("the present token is another one, and never overwritten".to_owned()))
+            }
+            (Some(Ok(store)), _) if store.member_id()?.is_some() => {
+                Some(Err("it is a member of a cluster: --merge or --new-cluster says what is to be done"
+                    .to_owned()))
+            }
+            (Some(_), Some(comparing)) => Some(
+                comparing
+                    .finish(contents.tip)?
+                    .objection()
+                    .map_or(Ok(()), |why| Err(why + "; force does it")),
+            ),
+            (Some(_), None) => Some(unusable()),
+        };
+        Ok(Verified { contents, over_present })
+    }
+}

@@ -1,0 +1,50 @@
+//! What an operator must know after a restore: where the token differs from the backup, and what was lost.
+
+use crate::store::{Kind, ReadRecords};
+use crate::token::objects::restrictions;
+use crate::token::records::client;
+use serde::Serialize;
+use std::collections::HashSet;
+use strongroom_base::error::Result;
+use strongroom_model::Id;
+
+/// Objects are named by their CKA_UNIQUE_ID, because an officer cannot read the label of a private one.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct Notices {
+    /// Keys that have another active version than before, a version that the restore suspended, or no active version.
+    pub keys: Vec<RestoredKey>,
+    /// Objects that the restore destroyed because the backup does not have them, private ones first.
+    pub dropped: Vec<String>,
+    /// Restored users whom an officer has locked.
+    pub locked: Vec<String>,
+    /// Restored objects from which an officer has withdrawn trust.
+    pub untrusted: Vec<String>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct RestoredKey {
+    /// The key's first version.
+    pub key: String,
+    /// The label of the active version's public key or certificate, if the token has one.
+    pub label: Option<String>,
+    /// `None`: only retired versions are left.
+    pub active: Option<String>,
+    /// The version that was active before the restore.
+    pub previous: Option<String>,
+    /// Versions that the restore suspended, because they had been retired as compromised.
+    pub suspended: Vec<String>,
+}
+
+/// The ids of all objects in the file, private ones first.
+pub(super) fn all_objects(records: &impl ReadRecords) -> Result<Vec<Id>> {
+    let mut headers = records.list(Kind::Object)?;
+    headers.retain(|header| !restrictions::is_record(header.id) && !client::is_record(header));
+    headers.sort_by_key(|header| header.owner == Id::NONE);
+    Ok(headers.into_iter().map(|header| header.id).collect())
+}
+
+/// Those of `before` that are not among `after`.
+pub(super) fn dropped(before: &[Id], after: impl IntoIterator<Item = Id>) -> Vec<String> {
+    let after: HashSet<Id> = after.into_iter().collect();
+    before.iter().filter(|id| !after.contains(id)).map(Id::to_string).collect()
+}

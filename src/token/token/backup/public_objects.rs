@@ -1,0 +1,256 @@
+//! Makes public keys and certificates follow a key pair whose active version a restore has changed.
+//!
+//! A restore of one user or one key leaves public objects as they are, and programs pair those with the private key by label
+//! and CKA_ID. So the objects of the active and pending versions get back the names that they had in the backup, and those of
+//! the version that was active before are retired. An officer cannot open the private key, but can test its search terms.
+
+use super::active_versions::ChangedKey;
+use super::contents::{self, Contents};
+use super::notices::Notices;
+use super::recipients::Secrets;
+use crate::store::{BodyKey, Change, Header, Kind, ReadRecords, Row, Term};
+use crate::token::objects::sharing;
+use cryptoki_sys::*;
+use std::collections::BTreeMap;
+use std::path::Path;
+use strongroom_base::error::Result;
+use strongroom_model::Id;
+use strongroom_model::object::attribute::{AttributeType, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_RETIRED};
+use strongroom_model::object::{Object, Value, search, version};
+
+const CLASSES: [CK_OBJECT_CLASS; 2] = [CKO_PUBLIC_KEY, CKO_CERTIFICATE];
+
+/// What retirement changes in a public key, besides its names.
+const RETIREMENT: [AttributeType; 5] =
+    [CKA_STRONGROOM_RETIRED, CKA_END_DATE, CKA_ENCRYPT, CKA_WRAP, CKA_ENCAPSULATE];
+
+fn class_term(class: CK_OBJECT_CLASS) -> Term {
+    (CKA_CLASS, class.to_le_bytes().to_vec())
+}
+
+/// An active or pending version of a key pair.
+struct Version {
+    private: Header,
+    number: Option<u64>,
+    /// Its public keys and certificates in the backup.
+    in_backup: BTreeMap<Id, Object>,
+}
+
+impl Version {
+    /// Whether the private key has the same value of an attribute. False for attributes that are not indexed.
+    fn shares(&self, change: &Change<'_>, object: &Object, kind: AttributeType) -> Result<bool> {
+        let Some(term) = search::terms(object).into_iter().find(|(of, _)| *of == kind) else {
+            return Ok(false);
+        };
+        change.has_term(self.private.id, self.private.owner, &term)
+    }
+
+    /// Whether an object of the same time as the private key's record belongs to it.
+    fn matches(&self, change: &Change<'_>, object: &Object) -> Result<bool> {
+        let value = version::shared_value(object.key_type());
+        let is_indexed = object.class() == CKO_PUBLIC_KEY && value != CKA_PUBLIC_KEY_INFO;
+        self.shares(change, object, if is_indexed { value } else { CKA_ID })
+    }
+
+    /// The object in the backup that best tells the version's public key and names.
+    fn reference(&self) -> Option<&Object> {
+        self.in_backup.values().min_by_key(|object| object.class() != CKO_PUBLIC_KEY)
+    }
+
+    /// Whether a present object belongs to this version. The active version's CKA_ID proves nothing: it moves with each
+    /// rotation.
+    fn owns(&self, change: &Change<'_>, (id, object): (Id, &Object), is_active: bool) -> Result<bool> {
+        let info = object.bytes(CKA_PUBLIC_KEY_INFO);
+        if self.in_backup.contains_key(&id) {
+            return Ok(true);
+        }
+        match self.reference() {
+            Some(reference) => Ok(!info.is_empty() && reference.bytes(CKA_PUBLIC_KEY_INFO) == info),
+            None if !is_active => self.matches(change, object),
+            None => {
+                let renamed = self.without_suffix(object);
+                Ok(renamed != *object && self.matches(change, &renamed)?)
+            }
+        }
+    }
+
+    /// The object without the `.vN` that retirement added to its names.
+    fn without_suffix(&self, object: &Object) -> Object {
+        let mut renamed = object.clone();
+        let suffix = self.number.map(|number| format!(".v{number}"));
+        for kind in version::NAMES {
+            if let Some(name) =
+                suffix.as_ref().and_then(|suffix| object.bytes(kind).strip_suffix(suffix.as_bytes()))
+            {
+                renamed.set(kind, Value::Bytes(name.to_vec()));
+            }
+        }
+        renamed
+    }
+
+    /// One of this version's objects as it must be now. `clashes`: it has a name of another, active version.
+    fn reinstated(&self, (id, object): (Id, &Object), clashes: bool) -> Object {
+        let mut next = self.without_suffix(object);
+        if version::is_retired(object) {
+            next.set(CKA_STRONGROOM_RETIRED, Value::Bool(false));
+        }
+        let then = self.in_backup.get(&id);
+        if let Some(named) = then.or(self.reference().filter(|_| clashes)) {
+            copy(named, &mut next, &version::NAMES);
+        }
+        if let Some(then) = then.filter(|_| version::is_retired(object)) {
+            copy(then, &mut next, &RETIREMENT);
+        }
+        next
+    }
+}
+
+fn copy(from: &Object, to: &mut Object, kinds: &[AttributeType]) {
+    for kind in kinds {
+        match from.get(*kind) {
+            Some(value) => to.set(*kind, value.clone()),
+            None => drop(to.take(*kind)),
+        }
+    }
+}
+
+/// A key pair with another active version.
+struct Pair {
+    active: Version,
+    pending: Vec<Version>,
+    previous_number: u64,
+}
+
+impl Pair {
+    /// `None` for a secret key.
+    fn of(change: &Change<'_>, key: &ChangedKey) -> Result<Option<Pair>> {
+        let mut versions = Vec::new();
+        for (id, number) in &key.current {
+            let Some(private) = change.load(Kind::Object, *id)?.map(|record| record.header) else { continue };
+            if change.has_term(*id, private.owner, &class_term(CKO_PRIVATE_KEY))? {
+                versions.push(Version { private, number: *number, in_backup: BTreeMap::new() });
+            }
+        }
+        let mut versions = versions.into_iter();
+        let previous_number = key.previous_number;
+        Ok(versions.next().map(|active| Pair { active, pending: versions.collect(), previous_number }))
+    }
+
+    /// Whether this is the public key of another version, and not retired yet.
+    fn is_superseded(&self, change: &Change<'_>, public: &Object) -> Result<bool> {
+        let owner = self.active.private.owner;
+        if version::is_retired(public) || owner != Id::NONE && public.bytes(CKA_STRONGROOM_OWNER) != owner.0 {
+            return Ok(false);
+        }
+        let mut known = self.pending.iter().chain([&self.active]).flat_map(|one| one.in_backup.values());
+        let number = version::number(public);
+        Ok(known.any(|other| version::series(other) == version::series(public))
+            || number == self.previous_number && self.active.shares(change, public, CKA_ID)?)
+    }
+
+    /// `objects`: all public keys, and then all certificates.
+    fn rename(&self, change: &mut Change<'_>, objects: &mut [(Header, Object)]) -> Result<()> {
+        // The public keys that were retired here, with their numbers.
+        let mut superseded: BTreeMap<Vec<u8>, u64> = BTreeMap::new();
+        for (header, object) in objects {
+            let has_active_id = self.active.shares(change, object, CKA_ID)?;
+            let mut next = None;
+            for (position, one) in [&self.active].into_iter().chain(&self.pending).enumerate() {
+                if next.is_none() && one.owns(change, (header.id, object), position == 0)? {
+                    // A version that is pending again had the key's names while it was active.
+                    let renamed = one.without_suffix(object);
+                    let clashes = position > 0
+                        && (self.active.shares(change, &renamed, CKA_ID)?
+                            || self.active.shares(change, &renamed, CKA_LABEL)?);
+                    next = Some(one.reinstated((header.id, object), clashes));
+                }
+            }
+            let info = object.bytes(CKA_PUBLIC_KEY_INFO);
+            let next = match next {
+                Some(next) => next,
+                None if object.class() == CKO_CERTIFICATE => {
+                    let number =
+                        superseded.get(info).copied().or(has_active_id.then_some(self.previous_number));
+                    let mut renamed = object.clone();
+                    number.into_iter().for_each(|number| version::rename(&mut renamed, number));
+                    renamed
+                }
+                None if self.is_superseded(change, object)? => {
+                    superseded.extend((!info.is_empty()).then(|| (info.to_vec(), version::number(object))));
+                    version::retired(object)
+                }
+                None => continue,
+            };
+            if next != *object {
+                sharing::rewrite_public(change, header.id, &next)?;
+                *object = next;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// All public keys, and then all certificates, that need no login. Damaged ones are left out.
+fn public_objects(change: &Change<'_>) -> Result<Vec<(Header, Object)>> {
+    let open = |header: Header| {
+        let record = change.load(Kind::Object, header.id).ok()??;
+        Some((header, Object::decode(&change.open_body(&record, BodyKey::Seal).ok()?).ok()?))
+    };
+    let mut all = Vec::new();
+    for class in CLASSES {
+        all.extend(
+            change.find(Kind::Object, &[Id::NONE], &[class_term(class)])?.into_iter().filter_map(open),
+        );
+    }
+    Ok(all)
+}
+
+/// Renames the public keys and certificates of these keys. If there is a key pair among them, this reads the backup again.
+pub(super) fn follow(
+    change: &mut Change<'_>,
+    (path, secrets): (&Path, &Secrets),
+    first_reading: &Contents,
+    keys: &[ChangedKey],
+) -> Result<()> {
+    let mut pairs = Vec::new();
+    for key in keys {
+        pairs.extend(Pair::of(change, key)?);
+    }
+    if pairs.is_empty() {
+        return Ok(());
+    }
+    let again = contents::read(path, secrets, &mut |_, _| {}, &mut |reading, row| {
+        let Row::Record(row) = row else { return Ok(()) };
+        let header = row.record.header;
+        let has_class = |class: &CK_OBJECT_CLASS| reading.check.has_term(row, &class_term(*class));
+        if header.kind != Kind::Object || header.owner != Id::NONE || !CLASSES.iter().any(has_class) {
+            return Ok(());
+        }
+        let object = Object::decode(&reading.check.open(&row.record)?)?;
+        for one in pairs.iter_mut().flat_map(|pair| pair.pending.iter_mut().chain([&mut pair.active])) {
+            if !version::is_retired(&object) && one.matches(change, &object)? {
+                one.in_backup.insert(header.id, object.clone());
+            }
+        }
+        Ok(())
+    })?;
+    again.is_still(first_reading)?;
+    let mut objects = public_objects(change)?;
+    pairs.iter().try_for_each(|pair| pair.rename(change, &mut objects))
+}
+
+/// Adds to the notices the labels that public keys and certificates reveal.
+pub(super) fn add_labels(change: &Change<'_>, keys: &[ChangedKey], notices: &mut Notices) -> Result<()> {
+    let objects = if keys.is_empty() { Vec::new() } else { public_objects(change)? };
+    for key in keys {
+        let Some(Pair { active, .. }) = Pair::of(change, key)? else { continue };
+        for (_, object) in &objects {
+            if active.matches(change, object)? && active.shares(change, object, CKA_LABEL)? {
+                notices.keys[key.notice].label =
+                    Some(String::from_utf8_lossy(object.bytes(CKA_LABEL)).into_owned());
+                break;
+            }
+        }
+    }
+    Ok(())
+}

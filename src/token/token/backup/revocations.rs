@@ -1,0 +1,148 @@
+//! What a restore must not undo: an officer's lock of a user, withdrawn trust, and the end of a login.
+
+use super::active_versions::scopes;
+use super::contents::Reading;
+use crate::audit::Event;
+use crate::store::{BodyKey, Change, Kind, ReadRecords, Row, Store};
+use crate::token::audit::entries;
+use crate::token::cluster::history::distrusted;
+use crate::token::objects::trusted;
+use crate::token::records::client;
+use crate::token::records::user::{ReadUsers, User};
+use cryptoki_sys::{CKA_CLASS, CKA_TRUSTED, CKO_DATA};
+use std::collections::BTreeSet;
+use strongroom_base::error::{Error, Result};
+use strongroom_model::Id;
+use strongroom_model::object::Object;
+use strongroom_model::token::Role;
+
+/// The objects from which an officer has withdrawn trust.
+pub(super) struct Distrusted(pub BTreeSet<Id>);
+
+impl Distrusted {
+    /// From the audit log, and from the marks beside private keys: those also show what officers did on other hosts.
+    pub fn read(store: &Store) -> Result<Distrusted> {
+        let (mut ids, scopes) = (distrusted(store)?, scopes(store)?);
+        ids.extend(store.find(Kind::Object, &scopes, &[trusted::term(false)])?.iter().map(|key| key.id));
+        for key in store.find(Kind::Object, &scopes, &[trusted::term(true)])? {
+            ids.remove(&key.id);
+        }
+        Ok(Distrusted(ids))
+    }
+
+    /// Takes the backup's next row. For a public object, the present record tells whether it is still trusted.
+    pub fn take(&mut self, store: &Store, reading: &Reading, row: &Row) -> Result<()> {
+        let Row::Record(row) = row else { return Ok(()) };
+        let header = row.record.header;
+        let is_data = || reading.check.has_term(row, &(CKA_CLASS, CKO_DATA.to_le_bytes().to_vec()));
+        if header.kind != Kind::Object || header.owner != Id::NONE || is_data() {
+            return Ok(());
+        }
+        if !Object::decode(&reading.check.open(&row.record)?)?.flag(CKA_TRUSTED) {
+            self.0.remove(&header.id);
+            return Ok(());
+        }
+        // A damaged record must not stand in the way of its restore.
+        let present = store.load(Kind::Object, header.id).ok().flatten();
+        let present =
+            present.and_then(|record| Object::decode(&store.open_body(&record, BodyKey::Seal).ok()?).ok());
+        match present.map(|object| object.flag(CKA_TRUSTED)) {
+            Some(true) => drop(self.0.remove(&header.id)),
+            Some(false) => drop(self.0.insert(header.id)),
+            None => {}
+        }
+        Ok(())
+    }
+
+    /// Withdraws trust again after the whole token was replaced. Returns the objects concerned.
+    pub fn apply(&self, change: &mut Change<'_>) -> Result<Vec<String>> {
+        let mut untrusted = Vec::new();
+        for id in &self.0 {
+            if let Some(record) = change.load(Kind::Object, *id)? {
+                trusted::distrust(change, *id, record.header.owner)?;
+                untrusted.push(id.to_string());
+            }
+        }
+        Ok(untrusted)
+    }
+
+    pub fn among(&self, restored: &BTreeSet<Id>) -> Vec<String> {
+        self.0.intersection(restored).map(Id::to_string).collect()
+    }
+}
+
+/// The users whom an officer has locked. Damaged records are skipped: the restore is there to replace them.
+pub(super) fn locked_users(records: &impl ReadRecords) -> Result<Vec<User>> {
+    let users = records.list(Kind::User)?.into_iter().filter_map(|user| records.user(user.id).ok().flatten());
+    Ok(users.filter(User::is_barred).collect())
+}
+
+/// Locks those of these users again whom a restore has unlocked. `ActionProhibited` if no officer could log in afterwards.
+pub(super) fn keep_locked(change: &mut Change<'_>, locked: &[User]) -> Result<()> {
+    let mut officers = Vec::new();
+    for before in locked {
+        let Some(mut user) = change.user(before.header.id)?.filter(|user| !user.is_barred()) else {
+            continue;
+        };
+        user.bar();
+        user.save(change)?;
+        if user.role == Role::Officer {
+            officers.push(before.name.as_str());
+        }
+    }
+    match officers.first() {
+        Some(name) if change.officers()?.iter().all(User::is_barred) => {
+            Err(Error::ActionProhibited.because(format_args!(
+                "every officer in the backup is locked now, and a restore keeps locks, so nobody could manage the \
+                 token. Run `strongroom user unlock {name}` first, and change that password after the restore"
+            )))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// The crypto users whom an officer locked after the audit entry `sequence`, and did not unlock. A new password or a deletion
+/// may have ended the lock, but a backup of that time would bring the password back that the lock was about.
+pub(super) struct LockedSince(BTreeSet<Id>);
+
+impl LockedSince {
+    pub fn read(store: &Store, sequence: u64) -> Result<LockedSince> {
+        let mut users = BTreeSet::new();
+        entries(store, sequence + 1, &mut |_, entry| {
+            let Some(user) = entry.user.as_ref().and_then(|user| Id::named(user.id.as_bytes())) else {
+                return true;
+            };
+            // A lock after wrong passwords has no actor.
+            if entry.event == Event::Locked.name() && entry.actor.is_some() {
+                users.insert(user);
+            } else if entry.event == Event::Unlocked.name() {
+                users.remove(&user);
+            }
+            true
+        })?;
+        Ok(LockedSince(users))
+    }
+
+    /// Locks those of them again who were restored.
+    pub fn apply(&self, change: &mut Change<'_>, is_restored: impl Fn(Id) -> bool) -> Result<()> {
+        for id in self.0.iter().copied().filter(|id| is_restored(*id)) {
+            if let Some(mut user) =
+                change.user(id)?.filter(|user| user.role == Role::User && !user.is_barred())
+            {
+                user.bar();
+                user.save(change)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Raises users' logout counters to at least these values.
+pub(super) fn raise_logout_counters(change: &mut Change<'_>, counters: &[(Id, u64)]) -> Result<()> {
+    for (user, count) in counters {
+        for _ in client::logouts_of(change, *user)?..*count {
+            client::count_logout(change, *user)?;
+        }
+    }
+    Ok(())
+}

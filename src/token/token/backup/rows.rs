@@ -1,0 +1,83 @@
+//! Rows of a token as bytes in the stream: kind (u8), length (u32 LE), then
+//!
+//! | kind | holds |
+//! |---|---|
+//! | 2 record | header 65, body, number of keys u32, each holder 16 and wrapped, number of terms u32, each 16 |
+//! | 3 line | sequence u64, encrypted entry of the audit log |
+//! | 4 identity | token id 16, the token's secrets after their length (u32), `state` row |
+//!
+//! Values without a fixed width follow their length (u32 LE).
+
+use super::stream::{Opener, Sealer};
+use crate::store::{Identity, RecordRow, Ring, Row};
+use strongroom_base::error::{Error, Result};
+use strongroom_crypto::Secret;
+use strongroom_model::Id;
+
+const RECORD: u8 = 2;
+const LINE: u8 = 3;
+const IDENTITY: u8 = 4;
+
+fn length_of(bytes: usize) -> Result<[u8; 4]> {
+    u32::try_from(bytes).map(u32::to_le_bytes).map_err(|_| Error::DeviceMemory.because("a row over 4 GiB"))
+}
+
+/// Writes the next row.
+pub fn write(out: &mut Sealer, row: &Row) -> Result<()> {
+    let (kind, payload) = match row {
+        // The token's secrets go through no buffer but the chunk's.
+        Row::Identity(identity) => {
+            let ring = identity.ring.encode();
+            out.write(&[IDENTITY])?;
+            out.write(&length_of(16 + 4 + ring.len() + identity.state.len())?)?;
+            out.write(&identity.token.0)?;
+            out.write(&length_of(ring.len())?)?;
+            out.write(&ring)?;
+            return out.write(&identity.state);
+        }
+        Row::Record(row) => (RECORD, row.encode()),
+        Row::Line(sequence, body) => (LINE, [&sequence.to_le_bytes()[..], body].concat()),
+    };
+    out.write(&[kind])?;
+    out.write(&length_of(payload.len())?)?;
+    out.write(&payload)
+}
+
+/// The next row; `None` at the end of an intact stream.
+pub fn read(from: &mut Opener) -> Result<Option<Row>> {
+    if from.at_end()? {
+        return Ok(None);
+    }
+    let mut start = [0; 5];
+    from.read(&mut start)?;
+    let length = u32::from_le_bytes([start[1], start[2], start[3], start[4]]) as usize;
+    let unknown =
+        || Error::EncryptedDataInvalid.because("the backup holds a row that this version cannot read");
+    // Whoever wrote this had the backup's key. Still, a length beyond the file must not fill the memory.
+    if length as u64 > from.all {
+        return Err(unknown());
+    }
+    if start[0] == IDENTITY {
+        let mut payload = Secret::zeroed(length);
+        from.read(&mut payload)?;
+        return identity(&payload).map(Some).ok_or_else(unknown);
+    }
+    let mut payload = vec![0; length];
+    from.read(&mut payload)?;
+    let row = match start[0] {
+        RECORD => RecordRow::decode(&payload).map(Row::Record),
+        LINE => payload
+            .split_first_chunk()
+            .map(|(sequence, line)| Row::Line(u64::from_le_bytes(*sequence), line.to_vec())),
+        _ => None,
+    };
+    row.map(Some).ok_or_else(unknown)
+}
+
+fn identity(payload: &[u8]) -> Option<Row> {
+    let (token, rest) = payload.split_first_chunk::<16>()?;
+    let (length, rest) = rest.split_first_chunk::<4>()?;
+    let (ring, state) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
+    let ring = Ring::decode(ring)?;
+    Some(Row::Identity(Identity { token: Id(*token), ring, state: state.to_vec() }))
+}

@@ -1,0 +1,277 @@
+//! Scheduled backups: the schedule in the token's own record, the backups in a folder, and which of them are old enough
+//! to be removed.
+
+use super::header::{BackupFile, Header, SUFFIX};
+use super::maker::{Maker, Makers};
+use super::recipients::{MOST_SLOTS, RecoveryKey, too_many};
+use crate::audit::{Event, Note};
+use crate::store::file_error;
+use crate::token::policy::{self, Operation};
+use crate::token::records::login::still_good;
+use crate::token::records::token::ReadOwnRecord;
+use crate::token::transaction::Durable;
+use crate::token::{Access, Login, Token};
+use serde::{Deserialize, Serialize};
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+use strongroom_base::error::{Error, Result};
+use strongroom_model::object::Value;
+
+/// A field of the token's own record (`records/token.rs` has others): the schedule as JSON.
+const SCHEDULE: u64 = 30;
+/// How many days backups can be kept: 7 to 379, as in AWS CloudHSM.
+pub const KEEP_DAYS: std::ops::RangeInclusive<u32> = 7..=379;
+pub const DEFAULT_KEEP_DAYS: u32 = 90;
+/// A backup that is later than now by more than this was made while a clock was wrong. The clocks of a cluster's hosts
+/// differ, and some are set to local time.
+const AHEAD: Duration = Duration::from_secs(24 * 60 * 60);
+/// How many names an entry of the audit log has at most.
+const MOST_NAMES: usize = 10;
+
+/// When and for whom backups are made, as an officer decided.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Schedule {
+    pub every_hours: u32,
+    pub keep_days: u32,
+    pub folder: PathBuf,
+    /// Public halves of recovery keys.
+    pub recipients: Vec<String>,
+}
+
+impl Schedule {
+    pub fn recovery_keys(&self) -> Result<Vec<RecoveryKey>> {
+        self.recipients.iter().map(|text| text.parse()).collect()
+    }
+
+    pub fn every(&self) -> Duration {
+        Duration::from_secs(u64::from(self.every_hours) * 60 * 60)
+    }
+
+    fn check(&self) -> Result<()> {
+        check_days(self.keep_days)?;
+        if self.recovery_keys()?.len() > MOST_SLOTS {
+            return Err(too_many());
+        }
+        if self.every_hours == 0 || self.recovery_keys()?.is_empty() || !self.folder.is_absolute() {
+            return Err(Error::ArgumentsBad
+                .because("a schedule has whole hours, an absolute folder and a recovery public key"));
+        }
+        Ok(())
+    }
+}
+
+fn check_days(days: u32) -> Result<()> {
+    if KEEP_DAYS.contains(&days) {
+        return Ok(());
+    }
+    let (least, most) = (KEEP_DAYS.start(), KEEP_DAYS.end());
+    Err(Error::ArgumentsBad.because(format_args!("backups are kept {least} to {most} days")))
+}
+
+/// The newest backups of a token.
+#[derive(Default)]
+pub struct Newest {
+    pub file: Option<BackupFile>,
+    /// The latest one that is of the future.
+    pub ahead: Option<BackupFile>,
+}
+
+/// A file in a folder of backups.
+pub struct Listed {
+    pub path: PathBuf,
+    pub bytes: u64,
+    /// `None`: this is no backup, or its first bytes are damaged.
+    pub header: Option<Header>,
+    /// It is as it was written, according to its checksum. Only `verify` with the secret can tell whether it opens.
+    pub intact: bool,
+    /// Who made it; `None` for a file without a header, and on a host without a token.
+    pub maker: Option<Maker>,
+}
+
+impl Listed {
+    /// When the backup was made, according to its header. Files without a header come last.
+    fn made(&self) -> Option<SystemTime> {
+        self.header.as_ref().and_then(Header::made_at)
+    }
+
+    /// Whether the backup is of the future: a clock was wrong when it was made, or is now.
+    pub fn is_ahead(&self, now: SystemTime) -> bool {
+        self.made().is_some_and(|made| is_ahead(made, now))
+    }
+}
+
+fn is_ahead(made: SystemTime, now: SystemTime) -> bool {
+    made.duration_since(now).is_ok_and(|ahead| ahead > AHEAD)
+}
+
+impl Token {
+    /// The schedule, if there is one. Anyone may read it.
+    pub fn schedule(&self) -> Result<Option<Schedule>> {
+        let text = self.store()?.own_field(SCHEDULE)?;
+        if text.is_empty() {
+            return Ok(None);
+        }
+        serde_json::from_slice(&text)
+            .map(Some)
+            .map_err(|_| Error::DeviceError.because("the backup schedule does not decode"))
+    }
+
+    /// Sets or removes the schedule; needs an officer.
+    pub fn set_schedule(&self, access: Access<'_>, schedule: Option<&Schedule>) -> Result<()> {
+        let officer = Self::officer(access, Operation::Backup)?;
+        let value = match schedule {
+            Some(schedule) => {
+                schedule.check()?;
+                Some(serde_json::to_vec(schedule).map_err(|e| Error::GeneralError.because(e))?)
+            }
+            None => None,
+        };
+        let note = match schedule {
+            Some(schedule) => {
+                let keys = schedule.recovery_keys()?;
+                let keys: Vec<_> = keys.iter().map(RecoveryKey::fingerprint).collect();
+                Note::of(Event::BackupSchedule)
+                    .detail("every_hours", schedule.every_hours)
+                    .detail("keep_days", schedule.keep_days)
+                    .detail("folder", schedule.folder.display())
+                    .detail("recipients", keys.join(", "))
+            }
+            None => Note::of(Event::BackupSchedule).detail("every_hours", "never"),
+        };
+        self.write(&*self.store()?, Durable::AsConfigured, |change| {
+            still_good(change, officer)?;
+            change.set_own_field(SCHEDULE, value.map(Value::Bytes))?;
+            change.audit(Some(officer), note)
+        })
+    }
+
+    /// The files in a folder whose names are those of backups, the newest first. Reads them completely.
+    pub fn list_backups(&self, folder: &Path, watch: &mut dyn FnMut(u64, u64)) -> Result<Vec<Listed>> {
+        let store = if self.is_made() { Some(self.store()?) } else { None };
+        let makers = store.as_ref().map(|store| Makers::of(self, store)).transpose()?;
+        let paths = backups_in(folder)?;
+        let all = paths.len() as u64;
+        let mut found = Vec::new();
+        for (done, path) in paths.into_iter().enumerate() {
+            watch(done as u64, all);
+            let bytes = fs::metadata(&path).map_or(0, |file| file.len());
+            // A damaged file is shown in the list, and is no error.
+            let file = BackupFile::open(&path).ok();
+            let header = file.as_ref().map(|file| file.header.clone());
+            let maker = header.as_ref().zip(makers.as_ref()).map(|(header, makers)| makers.maker(header));
+            let (maker, intact) = (maker.transpose()?, file.is_some_and(BackupFile::is_intact));
+            found.push(Listed { path, bytes, header, intact, maker });
+        }
+        found.sort_by(|a, b| b.made().cmp(&a.made()).then_with(|| a.path.cmp(&b.path)));
+        Ok(found)
+    }
+
+    /// The newest backups of this token in a folder, according to the headers. Nothing else in the files is read.
+    pub fn newest_backup(&self, folder: &Path, now: SystemTime) -> Result<Newest> {
+        let store = self.store()?;
+        let makers = Makers::of(self, &store)?;
+        let mut found = Newest::default();
+        for file in backups_in(folder)?.into_iter().filter_map(|path| BackupFile::open(&path).ok()) {
+            let made = file.header.made_at();
+            let newest = match made.is_some_and(|made| is_ahead(made, now)) {
+                true => &mut found.ahead,
+                false => &mut found.file,
+            };
+            let is_newer = newest.as_ref().is_none_or(|newest| made >= newest.header.made_at());
+            if is_newer && makers.maker(&file.header)?.is_of_this_token() {
+                *newest = Some(file);
+            }
+        }
+        Ok(found)
+    }
+
+    /// Removes the backups of this host, and of its cluster, that are older than so many days, but never the newest one
+    /// that is intact. Answers which files were removed. Needs an officer.
+    pub fn prune(
+        &self,
+        access: Access<'_>,
+        folder: &Path,
+        keep_days: u32,
+        now: SystemTime,
+    ) -> Result<Vec<PathBuf>> {
+        policy::may_manage(access, Operation::Backup)?;
+        self.remove_old(access, folder, (keep_days, None), now)
+    }
+
+    /// Removes old backups from the schedule's folder, after the schedule's number of days, as far as newer ones cover this
+    /// time. Needs no login.
+    pub fn prune_as_scheduled(&self, access: Access<'_>, now: SystemTime) -> Result<Vec<PathBuf>> {
+        let schedule = self.schedule()?.ok_or_else(|| Error::ArgumentsBad.because("nothing is scheduled"))?;
+        let host = Login::of_host(&*self.store()?)?;
+        let access = Access { login: Some(&host), ..access };
+        self.remove_old(access, &schedule.folder, (schedule.keep_days, Some(schedule.every())), now)
+    }
+
+    fn remove_old(
+        &self,
+        access: Access<'_>,
+        folder: &Path,
+        (keep_days, every): (u32, Option<Duration>),
+        now: SystemTime,
+    ) -> Result<Vec<PathBuf>> {
+        check_days(keep_days)?;
+        let keep = Duration::from_secs(u64::from(keep_days) * 24 * 60 * 60);
+        let mut ours = self.list_backups(folder, &mut |_, _| {})?;
+        ours.retain(|listed| listed.maker == Some(Maker::Own) && !listed.is_ahead(now));
+        let gone = older(&ours, keep, every, now);
+        if gone.is_empty() {
+            return Ok(gone);
+        }
+        let name = |path: &PathBuf| path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        let mut names: Vec<_> = gone.iter().take(MOST_NAMES).map(name).collect();
+        if gone.len() > MOST_NAMES {
+            names.push("…".into());
+        }
+        let note = Note::of(Event::BackupPruned).detail("removed", gone.len()).detail("keep_days", keep_days);
+        let note = note.detail("folder", folder.display()).detail("files", names.join(" "));
+        self.record_backup(&*self.store()?, access, note)?;
+        for path in &gone {
+            fs::remove_file(path).map_err(|e| file_error(path, &e))?;
+        }
+        Ok(gone)
+    }
+}
+
+/// Those of a host's backups, the newest first, that are older than `keep`. The newest intact one never is.
+///
+/// With the schedule's interval `every`, the time between two backups counts for no more than that. So a clock that leaps
+/// ahead makes no backup old, and neither does a host that was off: first there have to be new ones for the whole time.
+fn older(backups: &[Listed], keep: Duration, every: Option<Duration>, now: SystemTime) -> Vec<PathBuf> {
+    let mut last_good: Option<(SystemTime, Duration)> = None;
+    let mut gone = Vec::new();
+    for listed in backups {
+        let Some(made) = listed.made() else { continue };
+        let (next, age) = last_good.unwrap_or((now, Duration::ZERO));
+        let gap = next.duration_since(made).unwrap_or_default();
+        let age = age + every.map_or(gap, |every| gap.min(every));
+        if age > keep && (last_good.is_some() || !listed.intact) {
+            gone.push(listed.path.clone());
+        }
+        if listed.intact {
+            last_good = Some((made, age));
+        }
+    }
+    if last_good.is_some() { gone } else { Vec::new() }
+}
+
+fn backups_in(folder: &Path) -> Result<Vec<PathBuf>> {
+    let entries = match fs::read_dir(folder) {
+        Ok(entries) => entries,
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
+        Err(error) => return Err(file_error(folder, &error)),
+    };
+    let mut paths = Vec::new();
+    for entry in entries {
+        let path = entry.map_err(|e| file_error(folder, &e))?.path();
+        if path.extension().is_some_and(|extension| extension == SUFFIX) {
+            paths.push(path);
+        }
+    }
+    Ok(paths)
+}

@@ -1,0 +1,249 @@
+//! Epochs of a cluster. When a member is removed, a new epoch begins: everything that is written from then on is
+//! encrypted under a secret that this member does not get.
+//!
+//! An epoch begins with a record (kind `Epoch`, one for each number), which holds the secret as an HPKE ciphertext to
+//! each member of that moment. The host that begins an epoch puts its record into etcd first, where there can be only
+//! one for each number (`sync::epochs`). Every member then takes the secret from that record, and so does this host.
+
+use crate::audit::{Event, Note};
+use crate::store::{BodyKey, Change, Header, Kind, ReadRecords, Record, RecordRow, Store};
+use crate::token::cluster::members::Member;
+use crate::token::policy::{Operation, may_manage};
+use crate::token::records::host;
+use crate::token::records::login::still_good;
+use crate::token::transaction::Durable;
+use crate::token::{Access, Token};
+use std::collections::BTreeMap;
+use strongroom_base::error::{Error, Result};
+use strongroom_crypto::{Hash, Secret, hpke};
+use strongroom_model::Id;
+
+const INFO: &[u8] = b"strongroom cluster epoch";
+/// An epoch's record has this byte and the epoch's number (u32 LE), then for each member its id and the secret by HPKE.
+const FORM: u8 = 1;
+/// A row of this file about the member that was removed last on this host: the epoch at that time (u32 LE), its id, its
+/// name.
+const LEFT: &str = "left";
+/// An HPKE ciphertext of 32 bytes.
+const SEALED: usize = 80;
+
+/// The content of an epoch's record.
+struct Beginning {
+    number: u32,
+    secrets: BTreeMap<Id, [u8; SEALED]>,
+}
+
+impl Beginning {
+    /// Form (1), number (u32 LE), then each member's id (16) and ciphertext (80).
+    fn encode(&self) -> Vec<u8> {
+        let mut out = [&[FORM][..], &self.number.to_le_bytes()].concat();
+        for (member, sealed) in &self.secrets {
+            out.extend_from_slice(&member.0);
+            out.extend_from_slice(sealed);
+        }
+        out
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Beginning> {
+        let (fixed, rest) = bytes.split_first_chunk::<5>()?;
+        let (entries, []) = rest.as_chunks::<{ 16 + SEALED }>() else { return None };
+        let entry = |bytes: &[u8; 16 + SEALED]| {
+            let (member, sealed) = bytes.split_first_chunk::<16>()?;
+            Some((Id(*member), sealed.try_into().ok()?))
+        };
+        let number = u32::from_le_bytes([fixed[1], fixed[2], fixed[3], fixed[4]]);
+        let secrets = entries.iter().map(entry).collect::<Option<_>>()?;
+        (fixed[0] == FORM).then_some(Beginning { number, secrets })
+    }
+}
+
+/// The id of an epoch's record.
+fn id_of(token: Id, number: u32) -> Id {
+    let mut id = Id::NONE;
+    let hash = Hash::Sha256.digest(&[INFO, &token.0, &number.to_le_bytes()].concat());
+    id.0.copy_from_slice(&hash[..16]);
+    id
+}
+
+fn bound_to(token: Id, number: u32, member: Id) -> Vec<u8> {
+    [&token.0[..], &number.to_le_bytes(), &member.0].concat()
+}
+
+/// An epoch that is about to begin: its record, which no other host has yet.
+pub struct NewEpoch {
+    pub number: u32,
+    pub row: RecordRow,
+}
+
+/// What this host learned from the records of epochs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Learned {
+    /// The highest number whose secret is new to this host.
+    pub new: Option<u32>,
+    /// A later epoch, whose record has no secret for this host.
+    pub missing: Option<u32>,
+}
+
+/// Takes the secrets of epochs that this host does not have yet out of their records.
+pub fn learn(change: &mut Change<'_>) -> Result<Learned> {
+    let (mut learned, mut found) = (Learned::default(), BTreeMap::new());
+    let (token, present) = (change.token_id(), change.present_epoch());
+    for header in change.list(Kind::Epoch)? {
+        let Some(record) = change.load(Kind::Epoch, header.id)? else { continue };
+        let body = change.open_body(&record, BodyKey::Seal)?;
+        let begins = Beginning::decode(&body).filter(|begins| id_of(token, begins.number) == header.id);
+        let Some(Beginning { number, secrets }) = begins.filter(|begins| begins.number > present) else {
+            continue;
+        };
+        let (private, me) = host::receiving_key(change)?;
+        let secret = secrets
+            .get(&me)
+            .and_then(|sealed| hpke::open(&private, INFO, &bound_to(token, number, me), sealed).ok());
+        match secret {
+            Some(secret) => drop(found.insert(number, (secret, header.author))),
+            None => learned.missing = learned.missing.max(Some(number)),
+        }
+    }
+    learned.new = found.keys().next_back().copied();
+    // An epoch before the newest one that this host knows was meant for others.
+    learned.missing = learned.missing.filter(|missing| Some(*missing) > learned.new);
+    for (number, (secret, by)) in found {
+        change.learn_epochs([(number, secret)])?;
+        change.enter(Note::of(Event::EpochBegun).detail("epoch", number).detail("by", by))?;
+    }
+    Ok(learned)
+}
+
+/// The member that began the present epoch; `None` for the first one.
+pub fn begun_by(store: &Store) -> Result<Option<Id>> {
+    let id = id_of(store.token_id(), store.ring().present());
+    Ok(store.load(Kind::Epoch, id)?.map(|record| record.header.author))
+}
+
+impl Token {
+    /// Removes a member from the cluster: what it sends is refused from then on. Its keys stay good until a new epoch
+    /// begins. Removing it twice is no error. `ActionProhibited` for this very host, and for a token that is in no
+    /// cluster; `ArgumentsBad` when there is no such member.
+    pub fn remove_member(&self, access: Access<'_>, id: Id) -> Result<()> {
+        may_manage(access, Operation::ManageMembers)?;
+        let officer = access.login.ok_or(Error::UserNotLoggedIn)?;
+        let store = self.store()?;
+        let name = self.members()?.into_iter().find(|member| member.id == id).map(|member| member.name);
+        let name = name.unwrap_or_default();
+        let left = [&store.ring().present().to_le_bytes()[..], &id.0, name.as_bytes()].concat();
+        let left = store.seal_for((LEFT, None), &[], &left)?;
+        // The caller sends this change to the other members, so no agent has to run.
+        let removed = self.write(&store, Durable::OnDisk, |change| {
+            still_good(change, officer)?;
+            if change.member_id().is_none_or(|member| member == id) {
+                return Err(Error::ActionProhibited
+                    .because("a host is removed from a cluster by an officer on another member"));
+            }
+            if change.load(Kind::Member, id)?.is_none() {
+                let gone = change.load(Kind::Gone, id)?.is_some();
+                return if gone { Ok(()) } else { Err(Error::ArgumentsBad) };
+            }
+            change.remove(Kind::Member, id)?;
+            change.set_local(LEFT, &left)?;
+            change.audit(access.login, Note::of(Event::MemberRemoved).object(id))
+        });
+        removed.map(drop)
+    }
+
+    /// The member that was removed last on this host: the epoch at that time, its id and its name.
+    fn left(&self) -> Result<Option<(u32, Id, String)>> {
+        let store = self.store()?;
+        let row = store.local(LEFT)?.and_then(|row| store.open_for((LEFT, None), &[], &row));
+        let parts = row.as_ref().and_then(|row| {
+            let (epoch, rest) = row.split_first_chunk::<4>()?;
+            let (id, name) = rest.split_first_chunk::<16>()?;
+            Some((u32::from_le_bytes(*epoch), Id(*id), String::from_utf8_lossy(name).into_owned()))
+        });
+        Ok(parts)
+    }
+
+    /// The member that was removed last on this host: its id and its name.
+    pub fn removed_last(&self) -> Result<Option<(Id, String)>> {
+        Ok(self.left()?.map(|(_, id, name)| (id, name)))
+    }
+
+    /// Whether an epoch began since this member was removed on this host, and gave it no secret.
+    pub fn is_shut_out(&self, member: Id) -> Result<bool> {
+        let store = self.store()?;
+        let present = store.ring().present();
+        if !self.left()?.is_some_and(|(epoch, id, _)| id == member && epoch < present) {
+            return Ok(false);
+        }
+        let Some(record) = store.load(Kind::Epoch, id_of(store.token_id(), present))? else {
+            return Ok(false);
+        };
+        let begins = Beginning::decode(&store.open_body(&record, BodyKey::Seal)?);
+        Ok(begins.is_some_and(|begins| !begins.secrets.contains_key(&member)))
+    }
+
+    /// Makes a new epoch: its secret is encrypted for each member. `ActionProhibited` when this host is no member.
+    pub fn new_epoch(&self, access: Access<'_>) -> Result<NewEpoch> {
+        may_manage(access, Operation::ManageMembers)?;
+        let officer = access.login.ok_or(Error::UserNotLoggedIn)?;
+        let store = self.store()?;
+        let author = store.member_id()?.ok_or(Error::ActionProhibited)?;
+        store.write(|change| still_good(change, officer))?;
+        let (token, number) = (store.token_id(), store.ring().present() + 1);
+        let secret = Secret::random(32)?;
+        let mut secrets = BTreeMap::new();
+        for Member { id, receives, .. } in self.members()? {
+            let sealed = hpke::seal(&receives, INFO, &bound_to(token, number, id), &secret)?;
+            secrets.insert(id, sealed.try_into().map_err(|_| Error::GeneralError)?);
+        }
+        let id = id_of(token, number);
+        let header =
+            Header { kind: Kind::Epoch, id, version: 1, epoch: 1, author, owner: Id::NONE, flags: 0 };
+        let body = store.seal_body(&header, &Beginning { number, secrets }.encode())?;
+        let record = Record { header, body };
+        Ok(NewEpoch { number, row: RecordRow { record, keys: Vec::new(), terms: Vec::new() } })
+    }
+
+    /// Stores an epoch whose record is in etcd.
+    pub fn keep_epoch(&self, access: Access<'_>, store: &Store, new: &NewEpoch) -> Result<()> {
+        let member = store.member_id()?.ok_or(Error::ActionProhibited)?;
+        self.write_from_members((store, member), |change| {
+            // The agent may have stored it already.
+            if change.load(Kind::Epoch, new.row.record.header.id)?.is_none() {
+                change.adopt(&new.row)?;
+            }
+            learn(change)?;
+            change.audit(access.login, Note::of(Event::EpochRotated).detail("epoch", new.number))
+        })?;
+        store.refresh()
+    }
+
+    /// Whether this host was removed from the cluster it was in.
+    pub fn was_removed(&self) -> Result<bool> {
+        let store = self.store()?;
+        store.member_id()?.map_or(Ok(false), |member| store.is_gone(member))
+    }
+
+    /// The present epoch, and how many records are still encrypted under an earlier one.
+    pub fn epoch(&self) -> Result<(u32, u64)> {
+        let store = self.store()?;
+        Ok((store.ring().present(), store.stale()?))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    proptest! {
+        #[test]
+        fn what_an_epoch_says_is_read_again(number in any::<u32>(), bytes in any::<[u8; SEALED]>(), cut in any::<u16>()) {
+            let secrets = BTreeMap::from([(Id([1; 16]), bytes), (Id([2; 16]), bytes)]);
+            let said = Beginning { number, secrets }.encode();
+            let read = Beginning::decode(&said).unwrap();
+            prop_assert_eq!((read.number, read.secrets.len()), (number, 2));
+            let short = &said[..usize::from(cut) % said.len()];
+            prop_assert!(Beginning::decode(short).is_none_or(|read| read.secrets.len() < 2));
+        }
+    }
+}

@@ -1,0 +1,34 @@
+//! What the audit log shows of keys that officers cannot open: which ones were rotated, and which ones an officer
+//! distrusts.
+
+use crate::audit::Event;
+use crate::store::Store;
+use crate::token::audit::entries;
+use std::collections::BTreeSet;
+use strongroom_base::error::Result;
+use strongroom_model::Id;
+
+/// The keys that were rotated. A first version that was deleted since is among them.
+pub(in crate::token) fn rotated(store: &Store) -> Result<BTreeSet<Id>> {
+    let mut found = BTreeSet::new();
+    entries(store, 1, &mut |_, entry| {
+        let from = entry.details.get("from").filter(|_| entry.event == Event::Rotate.name());
+        found.extend(from.and_then(|from| Id::named(from.as_bytes())));
+        true
+    })?;
+    Ok(found)
+}
+
+/// The private keys that an officer distrusted and none has trusted since.
+pub(in crate::token) fn distrusted(store: &Store) -> Result<BTreeSet<Id>> {
+    let mut found = BTreeSet::new();
+    entries(store, 1, &mut |_, entry| {
+        if let (Some(trusted), [id]) = (entry.details.get("trusted"), &entry.objects[..])
+            && let Some(id) = Id::named(id.as_bytes())
+        {
+            let _ = if trusted == "false" { found.insert(id) } else { found.remove(&id) };
+        }
+        true
+    })?;
+    Ok(found)
+}

@@ -1,0 +1,344 @@
+//! How a host becomes a member of a cluster, and who the other members are.
+//!
+//! A member is a host with its identity (AU, `records::host`), whose key signs what it sends (`sync`). A new host asks
+//! with a [`JoinRequest`]. An officer on a member compares the request's fingerprint and approves. The answer is an
+//! HPKE ciphertext that only the new host opens: the token's secrets, its id and the members so far. HPKE does not
+//! prove who sent it. So both sides then compare a code that only somebody with these secrets can make.
+
+use crate::audit::{Event, Note};
+use crate::store::{BodyKey, Change, Header, Kind, ReadRecords, RecordRow, Ring, Store};
+use crate::token::policy::{Operation, may_manage};
+use crate::token::records::host::{self, Appliance};
+use crate::token::records::login::still_good;
+use crate::token::transaction::Durable;
+use crate::token::{Access, Token};
+use std::collections::BTreeMap;
+use strongroom_base::error::{Error, Result};
+use strongroom_base::format::hex;
+use strongroom_crypto::ed25519::{PrivateKey, PublicKey};
+use strongroom_crypto::hash::Hmac;
+use strongroom_crypto::{Hash, Secret, hpke};
+use strongroom_model::Id;
+use strongroom_model::config::SlotConfig;
+use strongroom_model::object::{Object, Value};
+
+/// Fields of a member's record.
+const NAME: u64 = 1;
+/// The Ed25519 public key. The record's id is the first 16 bytes of its SHA-256.
+const SIGNS: u64 = 30;
+/// The X25519 public key, for the secrets of new epochs.
+const RECEIVES: u64 = 31;
+
+const WELCOME: &[u8] = b"strongroom cluster welcome 2";
+const LONGEST_NAME: usize = 64;
+
+/// A member, as its record describes it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Member {
+    pub id: Id,
+    /// The host's name, for people.
+    pub name: String,
+    /// Ed25519.
+    pub signs: [u8; 32],
+    /// X25519: the secrets of new epochs are encrypted for it.
+    pub receives: [u8; 32],
+}
+
+impl Member {
+    fn write(&self, change: &mut Change<'_>, version: u64) -> Result<()> {
+        let author = change.author();
+        let header =
+            Header { kind: Kind::Member, id: self.id, version, epoch: 1, author, owner: Id::NONE, flags: 0 };
+        let fields = Object::new(vec![
+            (NAME, Value::Bytes(self.name.as_bytes().to_vec())),
+            (SIGNS, Value::Bytes(self.signs.to_vec())),
+            (RECEIVES, Value::Bytes(self.receives.to_vec())),
+        ]);
+        change.put(header, BodyKey::Seal, &fields.encode(), &[])
+    }
+
+    fn decode(id: Id, body: &Secret) -> Result<Member> {
+        let fields = Object::decode(body)?;
+        let damaged = || Error::DeviceError.because("a member's record does not decode");
+        let signs = signs(&fields).ok_or_else(damaged)?;
+        let receives = fields.bytes(RECEIVES).try_into().map_err(|_| damaged())?;
+        Ok(Member { id, name: String::from_utf8_lossy(fields.bytes(NAME)).into_owned(), signs, receives })
+    }
+}
+
+/// The public key that verifies a member's signatures, from the fields of its record.
+pub fn signs(fields: &Object) -> Option<[u8; 32]> {
+    fields.bytes(SIGNS).try_into().ok()
+}
+
+/// A new host's request to join. The private halves of its keys stay in its memory.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct JoinRequest {
+    pub member: Member,
+    /// X25519: the answer is encrypted for it, and later the secrets of new epochs.
+    pub sealed_to: [u8; 32],
+}
+
+/// A request, with the private halves of its keys.
+pub struct Joining {
+    pub request: JoinRequest,
+    seed: Secret,
+    private: Secret,
+}
+
+impl JoinRequest {
+    /// Form (1), both public keys, then the host's name.
+    pub fn encode(&self) -> Vec<u8> {
+        let Member { name, signs, .. } = &self.member;
+        [&[1][..], signs, &self.sealed_to, name.as_bytes()].concat()
+    }
+
+    /// `None` for bytes that are no request.
+    pub fn decode(bytes: &[u8]) -> Option<JoinRequest> {
+        let (fixed, name) = bytes.split_first_chunk::<65>()?;
+        let name = std::str::from_utf8(name).ok().filter(|name| is_name(name))?;
+        let signs: [u8; 32] = fixed[1..33].try_into().ok()?;
+        // A key that can never verify a signature is refused.
+        PublicKey::new(&signs).ok()?;
+        let sealed_to = fixed[33..].try_into().ok()?;
+        let id = Appliance::named(signs).id;
+        let member = Member { id, name: name.to_owned(), signs, receives: sealed_to };
+        (fixed[0] == 1).then_some(JoinRequest { member, sealed_to })
+    }
+
+    /// The request with which a member joined.
+    pub fn of(member: Member) -> JoinRequest {
+        JoinRequest { sealed_to: member.receives, member }
+    }
+
+    /// What two people compare: 128 bits of SHA-256 in groups of four hex digits.
+    pub fn fingerprint(&self) -> String {
+        grouped(&Hash::Sha256.digest(&self.encode())[..16])
+    }
+}
+
+fn grouped(bytes: &[u8]) -> String {
+    let digits = hex(bytes);
+    digits.as_bytes().chunks(4).map(String::from_utf8_lossy).collect::<Vec<_>>().join("-")
+}
+
+fn is_name(name: &str) -> bool {
+    (1..=LONGEST_NAME).contains(&name.len()) && name.chars().all(|c| c.is_ascii_graphic())
+}
+
+pub(in crate::token) fn check_name(name: &str) -> Result<()> {
+    let wrong = || Error::ArgumentsBad.because("a host's name is 1 to 64 visible ASCII characters");
+    is_name(name).then_some(()).ok_or_else(wrong)
+}
+
+/// An officer's approval: `sealed` is the answer for the new host, and `code` is what both sides compare.
+pub struct Welcome {
+    pub sealed: Vec<u8>,
+    pub code: String,
+}
+
+fn code(pepper: &Secret, fingerprint: &str) -> String {
+    grouped(&Hmac::sha256(pepper, &[fingerprint.as_bytes()])[..4])
+}
+
+impl Joining {
+    /// `ArgumentsBad` for a name that is not allowed: names have 1 to 64 visible ASCII characters.
+    pub fn new(name: &str) -> Result<Joining> {
+        check_name(name)?;
+        let seed = PrivateKey::generate()?;
+        let Appliance { id, public } = Appliance::of(&seed)?;
+        let (private, sealed_to) = host::receiving_pair(&seed);
+        let member = Member { id, name: name.to_owned(), signs: public, receives: sealed_to };
+        Ok(Joining { request: JoinRequest { member, sealed_to }, seed, private })
+    }
+
+    /// Opens the answer. `EncryptedDataInvalid` when it is for another request.
+    pub fn open(&self, sealed: &[u8]) -> Result<Joined<'_>> {
+        let fingerprint = self.request.fingerprint();
+        let plain = hpke::open(&self.private, WELCOME, fingerprint.as_bytes(), sealed)?;
+        let wrong =
+            || Error::EncryptedDataInvalid.because("the answer is of a form that this version does not know");
+        let (fixed, rest) = plain.split_first_chunk::<20>().ok_or_else(wrong)?;
+        let (token, length) = fixed.split_first_chunk::<16>().ok_or_else(wrong)?;
+        let length = length.try_into().map(u32::from_le_bytes).map_err(|_| wrong())?;
+        let (ring, rest) = rest.split_at_checked(length as usize).ok_or_else(wrong)?;
+        let ring = Ring::decode(ring).ok_or_else(wrong)?;
+        let members = RecordRow::decode_all(rest).ok_or_else(wrong)?;
+        Ok(Joined { joining: self, token: Id(*token), ring, members })
+    }
+}
+
+/// An answer, opened.
+pub struct Joined<'a> {
+    joining: &'a Joining,
+    token: Id,
+    ring: Ring,
+    members: Vec<RecordRow>,
+}
+
+impl Joined<'_> {
+    /// The code that the officer's screen must show, too.
+    pub fn code(&self) -> String {
+        code(&Store::secret_of(self.token, &self.ring, WELCOME), &self.joining.request.fingerprint())
+    }
+
+    /// The id of the token that this host joins.
+    pub fn token(&self) -> Id {
+        self.token
+    }
+
+    /// Whether the officer let this host in as a member; else as a clone.
+    pub fn as_member(&self) -> bool {
+        self.members.iter().any(|member| member.record.header.id == self.joining.request.member.id)
+    }
+
+    /// Makes the token's file on this host. It contains only the members so far, and has a seal of its own.
+    /// `ActionProhibited` when there is a token already.
+    pub fn make(self, config: &SlotConfig) -> Result<()> {
+        if Store::exists(config) {
+            return Err(Error::ActionProhibited.because("there is a token already"));
+        }
+        Store::create_from(config, self.token, self.ring, |change| {
+            let host = host::make_of(change, &self.joining.seed)?;
+            change.enlist(host.id)?;
+            change.from_members();
+            self.members.iter().try_for_each(|member| change.adopt(member))?;
+            change.enter(Note::of(Event::ClusterJoined).object(host.id))
+        })
+        .map(drop)
+    }
+}
+
+impl Token {
+    /// Makes this token the first member of a cluster. Later members get everything in it. `ActionProhibited` when it
+    /// is a member already.
+    pub fn found_cluster(&self, access: Access<'_>, name: &str) -> Result<()> {
+        may_manage(access, Operation::ManageMembers)?;
+        check_name(name)?;
+        let officer = access.login.ok_or(Error::UserNotLoggedIn)?;
+        self.write(&*self.store()?, Durable::OnDisk, |change| {
+            still_good(change, officer)?;
+            if change.member_id().is_some() {
+                return Err(Error::ActionProhibited.because("this token is a member of a cluster already"));
+            }
+            let host = host::own(change)?;
+            // A backup may still have the members of its former cluster. They are no members here.
+            drop_members(change)?;
+            first_member(change, host, name)?;
+            change.audit(access.login, Note::of(Event::ClusterFounded).object(host.id))
+        })
+        .map(drop)
+    }
+
+    /// An officer lets a host in, after comparing its fingerprint. `PublicKeyInvalid` when the host's keys are invalid.
+    /// The caller sends the member's record to the others before it answers the host. A second call makes no second
+    /// record.
+    pub fn welcome(&self, access: Access<'_>, request: &JoinRequest) -> Result<Welcome> {
+        self.let_in_host(access, request, false)
+    }
+
+    /// As `welcome`, for a host that takes everything here into a cluster of its own, and does not become a member of
+    /// this one.
+    pub fn welcome_clone(&self, access: Access<'_>, request: &JoinRequest) -> Result<Welcome> {
+        self.let_in_host(access, request, true)
+    }
+
+    fn let_in_host(&self, access: Access<'_>, request: &JoinRequest, clone: bool) -> Result<Welcome> {
+        may_manage(access, Operation::ManageMembers)?;
+        let officer = access.login.ok_or(Error::UserNotLoggedIn)?;
+        let store = self.store()?;
+        let members = self.write(&store, Durable::OnDisk, |change| {
+            still_good(change, officer)?;
+            if change.member_id().is_none() {
+                return Err(Error::ActionProhibited.because("this token is no member of a cluster"));
+            }
+            if change.load(Kind::Gone, request.member.id)?.is_some() {
+                let why =
+                    "this host was removed from the cluster; it joins as a new one, with a file of its own";
+                return Err(Error::ActionProhibited.because(why));
+            }
+            if change.load(Kind::Member, request.member.id)?.is_none() {
+                let event = if clone { Event::CloneApproved } else { Event::MemberApproved };
+                let note = Note::of(event).object(request.member.id);
+                change.audit(access.login, note.detail("fingerprint", request.fingerprint()))?;
+                if !clone {
+                    request.member.write(change, 1)?;
+                }
+            }
+            let mut members = Vec::new();
+            for header in change.list(Kind::Member)? {
+                members.extend(change.whole(header.id)?);
+            }
+            Ok(members)
+        })?;
+        let (members, ring) = (RecordRow::encode_all(&members), store.ring().encode());
+        let length = (ring.len() as u32).to_le_bytes();
+        let plain = Secret::from([&store.token_id().0[..], &length, &ring, &members].concat());
+        let fingerprint = request.fingerprint();
+        let sealed = hpke::seal(&request.sealed_to, WELCOME, fingerprint.as_bytes(), &plain)
+            .map_err(|_| Error::PublicKeyInvalid)?;
+        Ok(Welcome { sealed, code: code(&store.derived_secret(WELCOME), &fingerprint) })
+    }
+
+    /// The members of the cluster; empty for a token that is in none.
+    pub fn members(&self) -> Result<Vec<Member>> {
+        let store = self.store()?;
+        let mut members = Vec::new();
+        for header in store.list(Kind::Member)? {
+            let Some(record) = store.load(Kind::Member, header.id)? else { continue };
+            members.push(Member::decode(header.id, &store.open_body(&record, BodyKey::Seal)?)?);
+        }
+        Ok(members)
+    }
+
+    /// The id that all members' tokens, and clones, have.
+    pub fn id(&self) -> Result<Id> {
+        Ok(self.store()?.token_id())
+    }
+
+    /// This host's id among the members; `None` for a token that is in no cluster.
+    pub fn member_id(&self) -> Result<Option<Id>> {
+        self.store()?.member_id()
+    }
+
+    /// Writes what other members sent, or what they are known to have. It is not sent to them again, and nobody waits
+    /// for a majority. `TokenNotRecognized` when the file no longer belongs to the member `member`.
+    pub fn write_from_members<T>(
+        &self,
+        (store, member): (&Store, Id),
+        work: impl FnOnce(&mut Change<'_>) -> Result<T>,
+    ) -> Result<T> {
+        // The other members have it, or send it again, so nobody has to wait for the disk.
+        self.write(store, Durable::InOrder, |change| {
+            if change.member_id() != Some(member) {
+                return Err(Error::TokenNotRecognized.because("the token was initialised anew"));
+            }
+            change.from_members();
+            work(change)
+        })
+    }
+}
+
+/// Removes the members of a former cluster, and the records of its epochs. The secrets of these epochs stay in the key
+/// ring.
+pub(in crate::token) fn drop_members(change: &mut Change<'_>) -> Result<()> {
+    for kind in [Kind::Member, Kind::Epoch] {
+        change.list(kind)?.into_iter().try_for_each(|old| change.remove(kind, old.id))?;
+    }
+    Ok(())
+}
+
+pub(in crate::token) fn first_member(
+    change: &mut Change<'_>,
+    Appliance { id, public }: Appliance,
+    name: &str,
+) -> Result<()> {
+    change.enlist(id)?;
+    let receives = host::receives(change)?;
+    Member { id, name: name.to_owned(), signs: public, receives }.write(change, 1)
+}
+
+/// The public keys that verify the members' signatures.
+pub fn signers(members: Vec<Member>) -> BTreeMap<Id, [u8; 32]> {
+    members.into_iter().map(|member| (member.id, member.signs)).collect()
+}

@@ -1,0 +1,197 @@
+//! The public keys and certificates that go to a clone with a private key.
+//!
+//! They are copied after the key, and never make its replication fail. Then the clone's own ones are brought in line:
+//! otherwise an outdated certificate keeps the label and CKA_ID by which programs pair it with the active version.
+//! Every step can be repeated, so replicating again repairs a clone after an interruption.
+
+use crate::audit::{Event, Note};
+use crate::store::{Kind, ReadRecords, Store};
+use crate::token::foreign_records::Taken;
+use crate::token::objects::restrictions::active_version;
+use crate::token::objects::rotation::replace;
+use crate::token::objects::rotation::undecrypted::{PrivateKey, family_headers, is_retired, owner_of};
+use crate::token::policy::{self, Operation};
+use crate::token::records::object::Opened;
+use crate::token::transaction::Durable;
+use crate::token::{Access, Token};
+use cryptoki_sys::*;
+use std::collections::BTreeSet;
+use std::time::SystemTime;
+use strongroom_base::error::{Error, Result};
+use strongroom_model::Id;
+use strongroom_model::object::{Object, Value, certificate, version};
+
+/// What happened to a public key or a certificate at the clone.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BelongingOutcome {
+    Copied,
+    Unchanged,
+    /// The clone changed, renewed or destroyed it later.
+    NewerAtClone,
+    /// The caller may not copy it, or its owner is missing at the clone.
+    Refused,
+    /// The clone's certificate was destroyed, because its renewal arrived.
+    Replaced,
+    /// The clone's object got the names of the retired version to which it belongs.
+    Renamed,
+}
+
+/// A public key or a certificate of a replicated key.
+pub struct Belonging {
+    pub id: Id,
+    pub class: u64,
+    pub label: String,
+    pub outcome: BelongingOutcome,
+}
+
+impl Belonging {
+    fn new(opened: &Opened, outcome: BelongingOutcome) -> Belonging {
+        let label = String::from_utf8_lossy(opened.key.object().bytes(CKA_LABEL)).into_owned();
+        Belonging { id: opened.header.id, class: opened.key.class(), label, outcome }
+    }
+}
+
+impl Token {
+    /// Copies the public keys and certificates of replicated keys. `replicated`: the records that the clone now has as
+    /// they are here; all but private keys are ignored.
+    pub fn replicate_belongings(
+        &self,
+        access: Access<'_>,
+        replicated: &[Id],
+        to: &Token,
+        there: Access<'_>,
+    ) -> Result<Vec<Belonging>> {
+        let store = self.store()?;
+        let mut keys = Vec::new();
+        for id in replicated {
+            keys.extend(self.private_key(&store, access, *id)?);
+        }
+        let mut report = Vec::new();
+        for key in &keys {
+            let at_clone = to.objects_of_key(there, key)?;
+            // What the clone has and this token does not: it was renewed on one side since they were the same.
+            let mut unknown = Vec::new();
+            for theirs in at_clone {
+                if store.load(Kind::Object, theirs.header.id)?.is_none() {
+                    unknown.push(theirs);
+                }
+            }
+            for ours in self.objects_of_key(access, key)? {
+                if !replicated.contains(&ours.header.id) {
+                    report.extend(self.replicate_belonging(access, &ours, &mut unknown, (to, there))?);
+                }
+            }
+        }
+        let all_series: BTreeSet<(Id, Id)> =
+            keys.iter().map(|key| Ok((key.owner(), key.series(&store)?))).collect::<Result<_>>()?;
+        for (owner, series) in all_series {
+            report.extend(to.rename_outdated(there, owner, series)?);
+        }
+        Ok(report)
+    }
+
+    /// Copies one object, and destroys the certificates among `only_at_clone` that it renews.
+    fn replicate_belonging(
+        &self,
+        access: Access<'_>,
+        ours: &Opened,
+        only_at_clone: &mut Vec<Opened>,
+        (to, there): (&Token, Access<'_>),
+    ) -> Result<Vec<Belonging>> {
+        let (id, store) = (ours.header.id, to.store()?);
+        let is_renewed_at_clone =
+            only_at_clone.iter().any(|theirs| renews(theirs, ours) && !renews(ours, theirs));
+        if is_renewed_at_clone && store.load(Kind::Object, id)?.is_none() {
+            return Ok(vec![Belonging::new(ours, BelongingOutcome::NewerAtClone)]);
+        }
+        let outcome = match self.copy_of(&self.way(access, to, there)?, access, there, id) {
+            Ok(copy) if copy.result == Taken::Done => {
+                self.replicate_records(access, &[id], to, there)?;
+                BelongingOutcome::Copied
+            }
+            Ok(copy) if copy.result == Taken::Same => BelongingOutcome::Unchanged,
+            Ok(_) => BelongingOutcome::NewerAtClone,
+            Err(Error::ActionProhibited | Error::ObjectHandleInvalid) => BelongingOutcome::Refused,
+            Err(error) => return Err(error),
+        };
+        let mut report = vec![Belonging::new(ours, outcome)];
+        if outcome == BelongingOutcome::Copied {
+            let may_destroy = |theirs: &Opened| {
+                theirs.key.object().flag(CKA_DESTROYABLE)
+                    && policy::may(there, Operation::Destroy, &theirs.key, Some(theirs)).is_ok()
+            };
+            for theirs in only_at_clone.extract_if(.., |theirs| renews(ours, theirs) && may_destroy(theirs)) {
+                to.destroy_records(there, &[theirs.header])?;
+                to.index_for_change().forget(theirs.header.id);
+                report.push(Belonging::new(&theirs, BelongingOutcome::Replaced));
+            }
+        }
+        Ok(report)
+    }
+
+    /// The certificates of a key, whoever imported them, and the public keys that its owner made of it.
+    fn objects_of_key(&self, access: Access<'_>, key: &PrivateKey) -> Result<Vec<Opened>> {
+        let store = self.looked()?;
+        let public_value = key.opened.as_ref().map(|opened| {
+            let kind = version::shared_value(opened.key.key_type());
+            (kind, Value::Bytes(opened.key.object().bytes(kind).to_vec()))
+        });
+        let mut objects = self.open_matching(access, CKO_PUBLIC_KEY, public_value.as_ref())?;
+        objects.retain(|public_key| owner_of(public_key) == key.owner());
+        objects.extend(self.open_matching(access, CKO_CERTIFICATE, None)?);
+        objects.retain(|object| key.has_public_key_of(&store, object.key.object()));
+        Ok(objects)
+    }
+
+    /// Renames the certificates and public keys of a key's other versions that have a name of the active version, as
+    /// a rotation on this token would have done.
+    fn rename_outdated(&self, access: Access<'_>, owner: Id, series: Id) -> Result<Vec<Belonging>> {
+        let (store, login) = (self.looked()?, access.login.ok_or(Error::UserNotLoggedIn)?);
+        let family = family_headers(&store, owner, series)?;
+        // Older builds record no active version. Without a pending one, it is the only one that is not retired.
+        let mut live = family.iter().filter(|header| !is_retired(header)).map(|header| header.id);
+        let only_live = live.next().filter(|_| live.next().is_none());
+        let Some(active) = active_version(&*store, series)?.or(only_live) else { return Ok(Vec::new()) };
+        let Some(active) = self.private_key(&store, access, active)? else { return Ok(Vec::new()) };
+        let mut renamed = Vec::new();
+        for header in family.iter().filter(|header| header.id != active.id()) {
+            let Some(key) = self.private_key(&store, access, header.id)? else { continue };
+            let objects = self.objects_of_key(access, &key)?;
+            // An officer reads the version's number from its public key. Only a first version can lack one.
+            let number = key.opened.iter().chain(&objects).map(|one| version::number(one.key.object())).max();
+            for object in objects.iter().filter(|one| is_outdated(&store, one.key.object(), &key, &active)) {
+                self.write(&store, Durable::AsConfigured, |change| {
+                    let note = Note::of(Event::Modify).detail("attributes", "CKA_LABEL CKA_ID");
+                    change.audit(access.login, note.object(object.header.id))?;
+                    replace(change, login, object, number.unwrap_or(1))
+                })?;
+                self.index_for_change().forget(object.header.id);
+                renamed.push(Belonging::new(object, BelongingOutcome::Renamed));
+            }
+        }
+        Ok(renamed)
+    }
+}
+
+/// Whether an object of the inactive version `key` still has a name of the active version.
+fn is_outdated(store: &Store, object: &Object, key: &PrivateKey, active: &PrivateKey) -> bool {
+    // The certificate of a pending version may have the key's label already.
+    let has_old_label = key.is_retired() && active.has_name_of(store, object, CKA_LABEL);
+    !version::is_retired(object)
+        && !active.has_public_key_of(store, object)
+        && (has_old_label || active.has_name_of(store, object, CKA_ID))
+}
+
+/// Whether `new` renews `old`, of two objects of one key: it is valid now, has the same subject, and was not issued
+/// earlier. A CA's certificates from different issuers are cross-certificates, and both stay.
+fn renews(new: &Opened, old: &Opened) -> bool {
+    let (new, old) = (new.key.object(), old.key.object());
+    let begins = |object: &Object| certificate::validity(object.bytes(CKA_VALUE)).map(|[begins, _]| begins);
+    let is_same = |kind| new.bytes(kind) == old.bytes(kind);
+    [new, old].iter().all(|object| object.class() == CKO_CERTIFICATE)
+        && is_same(CKA_SUBJECT)
+        && (is_same(CKA_ISSUER) || !certificate::is_ca(old.bytes(CKA_VALUE)))
+        && certificate::Period::of(new.bytes(CKA_VALUE), SystemTime::now())
+            == Some(certificate::Period::Valid)
+        && begins(new) >= begins(old)
+}

@@ -1,0 +1,329 @@
+//! C_FindObjectsInit: which objects match a template, and in which order they are returned.
+//!
+//! Programs take the first key with a label, so the order depends on stored data only. It must not depend on the values
+//! of token object handles, or on what this process has cached:
+//!
+//! 1. the caller's own token objects;
+//! 2. session objects, by ascending handle;
+//! 3. objects that another user gave to the caller, or shares;
+//! 4. other public objects;
+//! 5. the built-in objects of [`profile`].
+//!
+//! Within a group, token objects are in the order in which they were added to the file ([`RowId`]). The hosts of a
+//! cluster can receive objects in different orders, so keys are then reordered among themselves by
+//! CKA_STRONGROOM_MADE_AT, which is the same everywhere. Certificates are reordered among themselves by validity.
+//!
+//! A search with an empty template decrypts no record, so it knows neither of these, nor who created a public object.
+
+use crate::store::{Kind, RowId, Store};
+use crate::token::objects::handles::{BUILT_IN, Cached};
+use crate::token::objects::{profile, restrictions, sharing};
+use crate::token::policy::{self, Operation};
+use crate::token::records::object::Opened;
+use crate::token::records::user_keys::OWN_DATA_KEY_LENGTH;
+use crate::token::{Access, TRIES, Token};
+use cryptoki_sys::*;
+use std::cell::LazyCell;
+use std::cmp::Reverse;
+use std::collections::HashSet;
+use std::time::SystemTime;
+use strongroom_base::error::{Error, Result};
+use strongroom_model::Id;
+use strongroom_model::mechanism::Key;
+use strongroom_model::object::attribute::{AttributeType, CKA_STRONGROOM_MADE_AT, CKA_STRONGROOM_OWNER};
+use strongroom_model::object::{Object, Template, Value, certificate, rules, search, version};
+use strongroom_model::token::Handle;
+
+/// The token objects that a search found, in their final order.
+struct Found {
+    ids: Vec<Id>,
+    /// How many of them, from the start, are the caller's own. Session objects are returned after these.
+    own: usize,
+}
+
+/// Where an object comes from, in the order of the results. Anybody can give the caller a key with any label, or
+/// create a public one, so those come after the caller's own.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Origin {
+    /// Without a login, all objects are in this group.
+    Own,
+    GivenOrShared,
+    Public,
+}
+
+/// The length of CKA_STRONGROOM_MADE_AT: RFC 3339 in UTC with microseconds, which sorts as text.
+const TIMESTAMP_LENGTH: usize = 27;
+
+/// What orders an object among others of its kind.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Rank {
+    /// All zeros for a key from before the attribute existed.
+    Key {
+        made_at: [u8; TIMESTAMP_LENGTH],
+    },
+    /// Certificates that are not valid yet come last. Otherwise the one that expires last comes first.
+    Certificate {
+        is_future: bool,
+        expires: Reverse<Vec<u8>>,
+    },
+    Other,
+}
+
+/// A token object that matches, with all that decides its position.
+#[derive(Clone)]
+struct Match {
+    id: Id,
+    origin: Origin,
+    row: RowId,
+    rank: Rank,
+}
+
+impl Token {
+    /// Handles of all matching objects that the caller may see, in the order that this file's header describes.
+    pub fn find(&self, access: Access<'_>, template: &Template) -> Result<Vec<Handle>> {
+        let (holder_changes, template) = sharing::split(template.clone());
+        let found = match template.is_empty() && holder_changes.is_empty() {
+            true => self.all_records(access)?,
+            false => in_order(self.find_records(access, &template, &holder_changes)?)?,
+        };
+        let (mut of_sessions, mut built_in, mut conditional) = (Vec::new(), Vec::new(), None);
+        let mut index = self.index.write();
+        for (session, handle, key) in index.sessions() {
+            let object = key.object();
+            let seen = policy::may_see(access.login, object.is_token(), object.is_private());
+            if seen && holder_changes.is_empty() && searchable(access, key, None, &template) {
+                if session == BUILT_IN {
+                    built_in.push(handle);
+                    conditional = conditional.or(profile::is_public_certificates(object).then_some(handle));
+                } else {
+                    try_push(&mut of_sessions, handle)?;
+                }
+            }
+        }
+        of_sessions.sort_unstable();
+        let mut handles = with_capacity(found.ids.len() + of_sessions.len() + built_in.len())?;
+        let (own, others) = found.ids.split_at(found.own);
+        index.append_handles(own, &mut handles)?;
+        handles.append(&mut of_sessions);
+        index.append_handles(others, &mut handles)?;
+        drop(index);
+        if conditional.is_some() && !self.shows_keys_of_certificates()? {
+            built_in.retain(|handle| Some(*handle) != conditional);
+        }
+        handles.append(&mut built_in);
+        Ok(handles)
+    }
+
+    /// All records that the caller may see. They are not decrypted: that would be slow in a large token, and a damaged
+    /// record is reported when it is used.
+    fn all_records(&self, access: Access<'_>) -> Result<Found> {
+        let store = self.looked()?;
+        let mut public = store.ids(Kind::Object, &[Id::NONE], &[])?;
+        let Some(login) = access.login.filter(|login| policy::may_see(Some(login), true, true)) else {
+            return Ok(Found { own: if access.login.is_none() { public.len() } else { 0 }, ids: public });
+        };
+        let (mut ids, mut others) =
+            store.objects_of(login.user, OWN_DATA_KEY_LENGTH, &sharing::shared_term())?;
+        if !others.is_empty() && !self.all_restrictions(&store)?.is_empty() {
+            // The owner may have ended a share on another host. Only the decrypted record tells.
+            let shared = store.ids(Kind::Object, &[login.user], &[sharing::shared_term()])?;
+            let mut ended = HashSet::new();
+            self.open_all(&store, Some(login), shared, &mut |id, opened| {
+                ended.extend(opened.is_none().then_some(id));
+                Ok(())
+            })?;
+            others.retain(|id| !ended.contains(id));
+        }
+        let own = ids.len();
+        ids.try_reserve_exact(others.len() + public.len()).map_err(|_| Error::HostMemory)?;
+        ids.append(&mut others);
+        ids.append(&mut public);
+        Ok(Found { ids, own })
+    }
+
+    /// The records that match, as of one moment. Another process may change a record between reading the blind index and
+    /// reading the record: a rotation, for instance, moves a label from one key to another. Then the search is retried.
+    fn find_records(
+        &self,
+        access: Access<'_>,
+        template: &Template,
+        holder_changes: &Template,
+    ) -> Result<Vec<Match>> {
+        let store = self.looked()?;
+        let mut found = Vec::new();
+        let now = LazyCell::new(|| certificate::timestamp(SystemTime::now()));
+        for _ in 0..TRIES {
+            let (version, seen) = {
+                let index = self.index.read();
+                (index.version, index.seen)
+            };
+            found.clear();
+            let mut missed = Vec::new();
+            // A damaged object is named in the log and left out; the others are served.
+            let candidates = self.candidates(&store, access, template)?;
+            found.try_reserve_exact(candidates.len()).map_err(|_| Error::HostMemory)?;
+            self.open_all(&store, access.login, candidates, &mut |id, cached| match cached
+                .filter(|cached| self.matches(access, &cached.opened, template, holder_changes))
+            {
+                Some(cached) => {
+                    let rank = Rank::of(cached.opened.key.object(), || &now[..]);
+                    let origin = Origin::of(cached, access);
+                    try_push(&mut found, Match { id, origin, row: cached.row, rank })
+                }
+                None => try_push(&mut missed, id),
+            })?;
+            if missed.is_empty() || version == Some(store.data_version()?) {
+                break;
+            }
+            let changes = store.changes(seen)?;
+            let changed: HashSet<Id> = changes.records.iter().map(|(_, id)| *id).collect();
+            if !changes.reset && !missed.iter().any(|id| changed.contains(id)) {
+                break;
+            }
+            self.look(&store)?;
+        }
+        Ok(found)
+    }
+
+    /// Where a search has to look. That is the one record that it names by CKA_UNIQUE_ID, or what the blind index finds
+    /// among public objects, the caller's own, and those that are shared with the caller.
+    pub(in crate::token) fn candidates(
+        &self,
+        store: &Store,
+        access: Access<'_>,
+        template: &Template,
+    ) -> Result<Vec<Id>> {
+        if let Some((_, named)) = template.iter().find(|(kind, _)| *kind == CKA_UNIQUE_ID) {
+            return Ok(named.bytes().and_then(Id::named).into_iter().collect());
+        }
+        let terms = search::query(template);
+        let own = access.login.filter(|login| policy::may_see(Some(login), true, true));
+        let mut scopes = vec![Id::NONE];
+        scopes.extend(own.map(|login| login.user));
+        let mut found = store.ids(Kind::Object, &scopes, &terms)?;
+        if let (Some(login), true) = (own, terms.is_empty()) {
+            found.extend(store.ids(Kind::Object, &[login.user], &[sharing::shared_term()])?);
+        }
+        if let (Some(login), false) = (own, terms.is_empty() || self.all_restrictions(store)?.is_empty()) {
+            let mut more = store.ids(Kind::Object, &[login.user], &[restrictions::returned_term()])?;
+            // A version that another host replaced, or that came back from a backup, has the key's own names in its record.
+            let (mut before, mut is_of_version) = (template.clone(), false);
+            for (_, value) in before.iter_mut().filter(|(kind, _)| version::NAMES.contains(kind)) {
+                if let Some(name) = value.bytes().and_then(version::name_before).map(<[u8]>::to_vec) {
+                    (*value, is_of_version) = (Value::Bytes(name), true);
+                }
+            }
+            if is_of_version {
+                more.extend(store.ids(Kind::Object, &[login.user], &search::query(&before))?);
+            }
+            if !more.is_empty() {
+                found.append(&mut more);
+                found.sort_unstable();
+                found.dedup();
+            }
+        }
+        Ok(found)
+    }
+
+    /// Whether an object is one that the caller searches for.
+    fn matches(
+        &self,
+        access: Access<'_>,
+        opened: &Opened,
+        template: &Template,
+        holder_changes: &Template,
+    ) -> bool {
+        let same = |(kind, wanted): &(AttributeType, Value)| {
+            self.attribute(access, (Some(opened), &opened.key), *kind).is_ok_and(|value| value.same(wanted))
+        };
+        searchable(access, &opened.key, Some(opened), template) && holder_changes.iter().all(same)
+    }
+}
+
+/// Whether an object matches a search. A search by an attribute that the caller may not read finds nothing, so it
+/// reveals nothing.
+pub(super) fn searchable(access: Access<'_>, key: &Key, found: Option<&Opened>, template: &Template) -> bool {
+    let secret = || template.iter().any(|(kind, _)| rules::is_hidden(key.object(), *kind));
+    search::matches(key.object(), template)
+        && (!secret() || policy::may(access, Operation::Reveal, key, found).is_ok())
+}
+
+impl Origin {
+    fn of(cached: &Cached, access: Access<'_>) -> Origin {
+        let Some(login) = access.login else { return Origin::Own };
+        let Opened { header, key, .. } = &cached.opened;
+        match header.owner {
+            Id::NONE if key.object().bytes(CKA_STRONGROOM_OWNER) == login.user.0 => Origin::Own,
+            Id::NONE => Origin::Public,
+            owner if owner == login.user && cached.has_own_data_key => Origin::Own,
+            _ => Origin::GivenOrShared,
+        }
+    }
+}
+
+impl Rank {
+    fn of<'a>(object: &Object, now: impl FnOnce() -> &'a [u8]) -> Rank {
+        if object.key_type().is_some() {
+            return Rank::Key {
+                made_at: object.bytes(CKA_STRONGROOM_MADE_AT).try_into().unwrap_or_default(),
+            };
+        }
+        if object.class() == CKO_CERTIFICATE
+            && let Some([begins, expires]) = certificate::validity(object.bytes(CKA_VALUE))
+        {
+            return Rank::Certificate { is_future: &begins[..] > now(), expires: Reverse(expires) };
+        }
+        Rank::Other
+    }
+}
+
+fn in_order(mut matches: Vec<Match>) -> Result<Found> {
+    if matches.len() > 1 {
+        matches.sort_unstable_by_key(|one| (one.origin, one.row));
+        sort_among_themselves(&mut matches, |rank| matches!(rank, Rank::Key { .. }))?;
+        sort_among_themselves(&mut matches, |rank| matches!(rank, Rank::Certificate { .. }))?;
+    }
+    let mut ids = with_capacity(matches.len())?;
+    ids.extend(matches.iter().map(|one| one.id));
+    Ok(Found { ids, own: matches.partition_point(|one| one.origin == Origin::Own) })
+}
+
+/// Sorts the selected objects by rank, within the positions that they occupy. All other objects keep their positions.
+fn sort_among_themselves(matches: &mut [Match], is_selected: impl Fn(&Rank) -> bool) -> Result<()> {
+    fn key(one: &Match) -> (Origin, &Rank, RowId) {
+        (one.origin, &one.rank, one.row)
+    }
+    let selected = || matches.iter().filter(|one| is_selected(&one.rank));
+    if selected().is_sorted_by_key(key) {
+        return Ok(());
+    }
+    let mut sorted = with_capacity(selected().count())?;
+    sorted.extend(selected().cloned());
+    sorted.sort_unstable_by(|one, other| key(one).cmp(&key(other)));
+    matches.iter_mut().filter(|one| is_selected(&one.rank)).zip(sorted).for_each(|(place, one)| *place = one);
+    Ok(())
+}
+
+/// A search may have millions of results. If memory runs out, it fails with `HostMemory` and the program continues.
+fn with_capacity<T>(capacity: usize) -> Result<Vec<T>> {
+    let mut list = Vec::new();
+    list.try_reserve_exact(capacity).map_err(|_| Error::HostMemory)?;
+    Ok(list)
+}
+
+fn try_push<T>(list: &mut Vec<T>, item: T) -> Result<()> {
+    list.try_reserve(1).map_err(|_| Error::HostMemory)?;
+    list.push(item);
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::token::objects::rotation;
+
+    #[test]
+    fn a_timestamp_has_the_length_of_the_stored_ones() {
+        assert_eq!(rotation::made_now().bytes().map(<[u8]>::len), Some(TIMESTAMP_LENGTH));
+    }
+}

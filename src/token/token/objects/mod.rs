@@ -1,0 +1,280 @@
+//! Objects: how they are made, changed, copied and destroyed.
+
+mod cache;
+pub mod certified_rotation;
+mod changes;
+mod find;
+pub mod handles;
+pub mod key_use;
+pub mod listing;
+pub mod numbered;
+pub mod profile;
+pub mod restrictions;
+pub mod rotation;
+pub mod sealed;
+pub mod sharing;
+pub mod trusted;
+mod versions;
+
+use crate::audit::{Event, Note};
+use crate::store::{Change, Header, Kind, ReadRecords};
+use crate::token::objects::sharing::HolderChange;
+use crate::token::policy::{self, Operation, attacks};
+use crate::token::records::login::still_good;
+use crate::token::records::user_keys;
+use crate::token::transaction::Durable;
+use crate::token::{Access, Login, TRIES, Token};
+use cryptoki_sys::*;
+use std::sync::Arc;
+use strongroom_base::error::{Error, Result};
+use strongroom_model::Id;
+use strongroom_model::mechanism::Key;
+use strongroom_model::object::attribute::{
+    self, AttributeType, CKA_STRONGROOM_MADE_AT, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_SHARED_WITH,
+};
+use strongroom_model::object::{Object, Template, Value, template};
+use strongroom_model::token::Handle;
+
+/// The attributes in a template, as the audit log names them.
+fn names(template: &Template) -> String {
+    let name = |kind| attribute::name(kind).map_or_else(|| format!("{kind:#x}"), str::to_owned);
+    template.iter().map(|(kind, _)| name(*kind)).collect::<Vec<_>>().join(" ")
+}
+
+impl Token {
+    /// Stores complete objects, all or none, and answers their handles. They get their CKA_UNIQUE_ID here. `note` says
+    /// how they were made. It is called only for objects that are stored in the file, and recorded for them.
+    pub fn insert_all(
+        &self,
+        access: Access<'_>,
+        objects: Vec<Object>,
+        note: &dyn Fn() -> Note,
+    ) -> Result<Vec<Handle>> {
+        objects.iter().try_for_each(|object| attacks::may_exist(self.allowed(), object))?;
+        self.index.write().reserve(objects.len())?;
+        let mut named = Vec::new();
+        for mut object in objects {
+            if object.is_token() && object.class() == CKO_CERTIFICATE {
+                self.join_key(access, &mut object)?;
+            }
+            let (id, holder_changes) = self.name_new(access, &mut object)?;
+            if object.is_token() && object.key_type().is_some() {
+                object.set(CKA_STRONGROOM_MADE_AT, rotation::made_now());
+            }
+            named.push((id, object, holder_changes));
+        }
+        if named.iter().any(|(_, object, _)| object.is_token()) {
+            let store = self.store()?;
+            self.index.write().name_by(&store);
+            if numbered::was_sent_elsewhere() {
+                self.wait_for(&named, |store, (id, object, _)| Ok(!object.is_token() || store.has(*id)?))?;
+            }
+            self.write(&store, Durable::ForSession(access.session), |change| {
+                let (kind, epoch, author) = (Kind::Object, 1, change.token_id());
+                let login = access.login.ok_or(Error::UserNotLoggedIn)?;
+                numbered::settle_ids(change, &mut named)?;
+                let stored = named.iter().filter(|(_, object, _)| object.is_token());
+                let (records, ids) = (stored.clone().count(), stored.clone().map(|(id, ..)| *id));
+                let is_carried_out = Self::is_carried_out(change, ids)?;
+                // A repeated request generated other key material, which is discarded. The first entry has the right hash.
+                let new = stored.clone().filter(|_| !is_carried_out).map(|(_, object, _)| object);
+                let note = note().public_keys(new);
+                // Also for a request that is repeated: what it made before is on the disk then.
+                change.audit(access.login, stored.fold(note, |note, (id, ..)| note.object(id)))?;
+                if is_carried_out {
+                    return match records == named.len() {
+                        true => Ok(()),
+                        false => Err(Error::DeviceError.because("the session's part of a request was lost")),
+                    };
+                }
+                named.iter().filter(|(_, object, _)| object.is_token()).try_for_each(
+                    |(id, object, holder_changes)| {
+                        let owner = Id::NONE;
+                        let header = Header { kind, id: *id, version: 1, epoch, author, owner, flags: 0 };
+                        sharing::write(change, login, header, object, holder_changes)
+                    },
+                )
+            })?;
+        }
+        let is_certificate = |object: &&Object| object.is_token() && object.class() == CKO_CERTIFICATE;
+        let certificates: Vec<_> =
+            named.iter().map(|(_, object, _)| object).filter(is_certificate).cloned().collect();
+        let handles = {
+            let mut index = self.index.write();
+            let handles = named.into_iter().map(|(id, object, _)| {
+                if object.is_token() {
+                    index.handle(id)
+                } else {
+                    index.add_session(access.session, Arc::new(Key::new(object)), numbered::next_handle())
+                }
+            });
+            handles.collect()
+        };
+        self.certified(access, &certificates);
+        Ok(handles)
+    }
+
+    /// [`Token::insert_all`] for one object of a session. Quick, because programs make one for each message.
+    pub fn insert_in_memory(&self, access: Access<'_>, mut object: Object) -> Result<Handle> {
+        attacks::may_exist(self.allowed(), &object)?;
+        self.name_new(access, &mut object)?;
+        let key = Arc::new(Key::new(object));
+        let mut index = self.index.write();
+        index.reserve(1)?;
+        Ok(index.add_session(access.session, key, numbered::next_handle()))
+    }
+
+    /// Whether a request with a number already made these records: then its answer was lost.
+    fn is_carried_out(change: &Change<'_>, mut records: impl Iterator<Item = Id>) -> Result<bool> {
+        match records.next().filter(|_| numbered::is_under_way()) {
+            Some(first) => Ok(change.whole(first)?.is_some()),
+            None => Ok(false),
+        }
+    }
+
+    /// Gives a new object its CKA_UNIQUE_ID, if the caller may make it. Also returns whom it is shared with.
+    fn name_new(&self, access: Access<'_>, object: &mut Object) -> Result<(Id, Vec<HolderChange>)> {
+        policy::may_make(access, object)?;
+        let holder_changes = self.custody_of_new(access, object)?;
+        let id = match (object.is_token(), access.login) {
+            (false, _) => Id::in_memory()?,
+            (true, login) => {
+                let numbered = login.and_then(|login| numbered::next_id(login.user));
+                numbered.map_or_else(Id::of_next, Ok)?
+            }
+        };
+        object.set_unique_id(id.0);
+        Ok((id, holder_changes))
+    }
+
+    /// Takes owner and sharing out of a new object's attributes, and answers the changes that they ask for. A public
+    /// object remembers its maker.
+    fn custody_of_new(&self, access: Access<'_>, object: &mut Object) -> Result<Vec<HolderChange>> {
+        object.take(CKA_STRONGROOM_OWNER);
+        let shared =
+            object.take(CKA_STRONGROOM_SHARED_WITH).filter(|names| !names.same(&Value::Bytes(vec![])));
+        if object.is_token() && !object.is_private() {
+            let maker = access.login.map_or(Id::NONE, |login| login.user);
+            object.set(CKA_STRONGROOM_OWNER, Value::Bytes(maker.0.to_vec()));
+        }
+        let Some(names) = shared else { return Ok(Vec::new()) };
+        if !(object.is_token() && object.is_private()) {
+            return Err(Error::TemplateInconsistent);
+        }
+        self.holder_changes(&vec![(CKA_STRONGROOM_SHARED_WITH, names)])
+    }
+
+    /// One answer for each attribute, in the order of `kinds`.
+    pub fn attributes(
+        &self,
+        access: Access<'_>,
+        handle: Handle,
+        kinds: &[AttributeType],
+    ) -> Result<Vec<Result<Value>>> {
+        let (found, key) = self.resolve(access, handle)?;
+        Ok(kinds.iter().map(|kind| self.attribute(access, (found.as_ref(), &key), *kind)).collect())
+    }
+
+    /// C_CopyObject: the object to store, and the note to record for it.
+    pub fn copy(&self, access: Access<'_>, handle: Handle, changes: Template) -> Result<(Object, Note)> {
+        // A copy of a session copy must not escape what has happened to the original since.
+        let original = self.index.read().original(handle).filter(|(_, made)| made.key_type().is_some());
+        if let Some((original, made)) = original {
+            self.follow_original(access, (original, &made), handle).map_err(|error| match error {
+                Error::KeyHandleInvalid => Error::ObjectHandleInvalid,
+                Error::KeyFunctionNotPermitted => Error::ActionProhibited,
+                other => other,
+            })?;
+        }
+        let (_, key) = self.resolve_for(access, Operation::Copy, handle)?;
+        let note = Note::of(Event::Copy).detail("from", key.id());
+        let note = changes::with_values(note.detail("attributes", names(&changes)), &changes);
+        let copy = template::copy(key.object(), changes, policy::asker(access.login))?;
+        attacks::may_become(self.allowed(), key.object(), &copy)?;
+        Ok((copy, note))
+    }
+
+    /// C_DestroyObject.
+    pub fn destroy(&self, access: Access<'_>, handle: Handle) -> Result<()> {
+        self.destroy_all(access, &[handle])
+    }
+
+    /// Destroys objects, all or none.
+    pub fn destroy_all(&self, access: Access<'_>, handles: &[Handle]) -> Result<()> {
+        for _ in 0..TRIES {
+            let mut records = Vec::new();
+            for handle in handles {
+                let (found, key) = self.resolve(access, *handle)?;
+                if !key.object().flag(CKA_DESTROYABLE) {
+                    return Err(Error::ActionProhibited);
+                }
+                policy::may(access, Operation::Destroy, &key, found.as_ref())?;
+                records.extend(found.map(|found| found.header));
+            }
+            let destroyed = if records.is_empty() { Ok(()) } else { self.destroy_records(access, &records) };
+            if destroyed != Err(Error::FunctionFailed) {
+                destroyed?;
+                let mut index = self.index_for_change();
+                handles.iter().for_each(|handle| index.remove(*handle));
+                return Ok(());
+            }
+        }
+        Err(Error::FunctionFailed)
+    }
+
+    /// `FunctionFailed` when another process changed an object first: it may belong to another user by now, or be
+    /// protected.
+    pub(in crate::token) fn destroy_records(&self, access: Access<'_>, seen: &[Header]) -> Result<()> {
+        let login = access.login.ok_or(Error::UserNotLoggedIn)?;
+        self.write(&*self.store()?, Durable::ForSession(access.session), |change| {
+            still_good(change, login)?;
+            for seen in seen {
+                let record = change.load(Kind::Object, seen.id)?.ok_or(Error::ObjectHandleInvalid)?;
+                if record.header.version != seen.version {
+                    return Err(Error::FunctionFailed);
+                }
+                change.remove(Kind::Object, seen.id)?;
+                change.audit(access.login, Note::of(Event::Destroy).object(seen.id))?;
+            }
+            Ok(())
+        })
+    }
+
+    /// Whether the caller made an object, and nobody else can have put it there.
+    pub fn is_own(&self, access: Access<'_>, handle: Handle) -> Result<bool> {
+        let login = access.login.ok_or(Error::UserNotLoggedIn)?;
+        let Some(found) = self.resolve(access, handle)?.0 else { return Ok(true) };
+        let wrapped = self.store()?.load_key(found.header.id, login.user)?;
+        Ok(found.header.owner == login.user && wrapped.is_some_and(|wrapped| user_keys::is_own(&wrapped)))
+    }
+
+    /// Drops the session objects of a closed session.
+    pub fn close_session(&self, session: u64) {
+        // Most sessions have none. Then the keys that others looked up stay valid.
+        if self.index.read().has_session(session) {
+            self.index_for_change().drop_session(session);
+        }
+    }
+
+    /// Someone logged in, which changes who may use what: keys are looked up again.
+    pub fn log_in_changed(&self) {
+        drop(self.index_for_change());
+    }
+
+    /// Ends a login that came too late, although its password was right. The audit log records its end.
+    pub fn end_unused(&self, login: &Login) {
+        login.end();
+        self.record_logout(login);
+    }
+
+    /// Forgets the keys of private objects in this process, and drops private session objects. `login` is the login
+    /// that ends.
+    pub fn log_out(&self, login: Option<Arc<Login>>) {
+        if let Some(login) = login {
+            self.record_logout(&login);
+        }
+        let mut index = self.index_for_change();
+        index.drop_sessions(|key| key.object().is_private());
+        index.forget_opened(true);
+    }
+}

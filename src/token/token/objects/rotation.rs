@@ -1,0 +1,422 @@
+//! Rotation, which puts a newer version in the place of a key; and how its owner suspends and resumes a key.
+//!
+//! A rotation is one transaction. Both halves of the old version lose the uses that protect something new. Both halves
+//! of the new version are there, shared with the same users. The new version has new key material. So whoever once
+//! could use the key, and may have read it, can do nothing with the new version.
+//!
+//! A new version that has to wait for a certificate is made here, too; `certified_rotation.rs` says how it takes the
+//! old one's place.
+
+mod pairing;
+mod pending;
+pub(in crate::token) mod undecrypted;
+mod without_active;
+
+use crate::audit::{Event, Note, time};
+use crate::store::{Change, Header, Kind, ReadRecords};
+use crate::token::objects::restrictions;
+use crate::token::objects::sharing::{self, HolderChange};
+use crate::token::policy::{self, Operation, attacks};
+use crate::token::records::object::Opened;
+use crate::token::records::user::ReadUsers;
+use crate::token::transaction::Durable;
+use crate::token::{Access, Login, TRIES, Token};
+use cryptoki_sys::*;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+use strongroom_base::error::{Error, Result};
+use strongroom_crypto::{Hash, random};
+use strongroom_model::Id;
+use strongroom_model::config::Allowed;
+use strongroom_model::mechanism::{self, Key, Material, Mechanism, Params, import, weakness};
+use strongroom_model::object::attribute::{
+    CKA_STRONGROOM_MADE_AT, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_SERIES, CKA_STRONGROOM_SUSPENDED,
+    CKA_STRONGROOM_VERSION,
+};
+use strongroom_model::object::restrictions::ActiveVersion;
+use strongroom_model::object::template::{Draft, Origin};
+use strongroom_model::object::{Object, Template, Value, version};
+use strongroom_model::token::{Handle, Rotated};
+
+/// Where a new version begins.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::token) enum Begins {
+    /// In the place of the old version, which retires at once. `compromised`: because others may know it, so a restore
+    /// must not put it back into use.
+    InPlace { compromised: bool },
+    /// Beside the old version, under a label of its own.
+    Beside,
+}
+
+/// One half of a key: the old version and the new one. A new public half may have no old one.
+struct Step {
+    old: Option<Opened>,
+    id: Id,
+    new: Object,
+}
+
+/// The day in UTC that is so many days from now, as YYYYMMDD.
+pub(super) fn day(later: u64) -> [u8; 8] {
+    let at = time(SystemTime::now() + Duration::from_secs(later * 86_400));
+    let mut day = *b"00000000";
+    day.iter_mut().zip(at.bytes().filter(u8::is_ascii_digit)).for_each(|(to, digit)| *to = digit);
+    day
+}
+
+/// The present time, as CKA_STRONGROOM_MADE_AT of an object that comes into the file.
+pub(in crate::token) fn made_now() -> Value {
+    Value::Bytes(time(SystemTime::now()).into_bytes())
+}
+
+/// Takes CKA_STRONGROOM_SUSPENDED out of changes. `TemplateInconsistent` when it is there twice.
+pub(in crate::token) fn split(changes: Template) -> Result<(Option<Value>, Template)> {
+    let (mut said, rest): (Template, Template) =
+        changes.into_iter().partition(|(kind, _)| *kind == CKA_STRONGROOM_SUSPENDED);
+    match said.len() {
+        0 | 1 => Ok((said.pop().map(|(_, value)| value), rest)),
+        _ => Err(Error::TemplateInconsistent),
+    }
+}
+
+/// Suspends or resumes a key. Answers what to record; `None` when nothing changes.
+pub(in crate::token) fn suspend(object: &mut Object, value: &Value) -> Result<Option<Note>> {
+    let Value::Bool(suspended) = value else { return Err(Error::AttributeValueInvalid) };
+    if object.flag(CKA_STRONGROOM_SUSPENDED) == *suspended {
+        return Ok(None);
+    }
+    object.set(CKA_STRONGROOM_SUSPENDED, value.clone());
+    Ok(Some(Note::of(if *suspended { Event::Suspend } else { Event::Resume })))
+}
+
+/// What to record about a change of a key's dates.
+pub(in crate::token) fn validity(object: &Object) -> Note {
+    let day = |kind| match object.get(kind) {
+        Some(Value::Date(Some(date))) => String::from_utf8_lossy(date).into_owned(),
+        _ => "-".to_owned(),
+    };
+    Note::of(Event::Validity).detail("from", day(CKA_START_DATE)).detail("until", day(CKA_END_DATE))
+}
+
+/// The mechanism that makes keys of a type, if this host makes such keys.
+fn maker(allowed: Allowed, key_type: u64, makes: fn(&Mechanism) -> bool) -> Result<&'static Mechanism> {
+    let found = mechanism::all().find(|row| makes(row) && row.keys.contains(&key_type));
+    let found =
+        found.ok_or_else(|| Error::KeyTypeInconsistent.because("no mechanism makes keys of this type"))?;
+    found.check_on(allowed, CKF_GENERATE).map(|()| found)
+}
+
+/// Completes an object that follows an old one. The attributes that only versions have are still missing.
+fn complete(draft: Draft, mut material: Material, mechanism: &Mechanism) -> Result<Object> {
+    material.push((CKA_KEY_GEN_MECHANISM, Value::Ulong(mechanism.id)));
+    draft.complete(material)
+}
+
+fn draft(template: Template, login: &Arc<Login>) -> Result<Draft> {
+    Draft::new(Origin::Generated, None, None, template, policy::asker(Some(login)))
+}
+
+/// The secret key that follows an old one.
+fn next_secret(allowed: Allowed, old: &Object, login: &Arc<Login>) -> Result<Object> {
+    let mechanism = maker(allowed, old.key_type().unwrap_or_default(), |row| row.generate.is_some())?;
+    let generate = mechanism.generate.ok_or(Error::MechanismInvalid)?;
+    let mut template = version::next_template(old, day(0))?;
+    template.retain(|(kind, _)| *kind != CKA_VALUE_LEN);
+    template.push((CKA_VALUE_LEN, Value::Ulong(old.bytes(CKA_VALUE).len() as u64)));
+    let draft = draft(template, login)?;
+    let secret = generate(Params::None, draft.attributes())?;
+    let material = import::secret(old.key_type().unwrap_or_default(), secret)?;
+    let mut new = complete(draft, material.into(), mechanism)?;
+    let mut id = [0; 20];
+    random::fill(&mut id)?;
+    version::follow(old, &mut new, &id);
+    Ok(new)
+}
+
+/// The pair (public, private) that follows an old one. Both get one CKA_ID, as is the custom: the
+/// SHA-1 of the public value.
+fn next_pair(
+    allowed: Allowed,
+    (public, private): (Option<&Object>, &Object),
+    login: &Arc<Login>,
+) -> Result<(Object, Object)> {
+    let key_type = private.key_type().unwrap_or_default();
+    let mechanism = maker(allowed, key_type, |row| row.generate_pair.is_some())?;
+    let generate = mechanism.generate_pair.ok_or(Error::MechanismInvalid)?;
+    let mut template = match public {
+        Some(public) => version::next_template(public, day(0))?,
+        None => {
+            let key = vec![(CKA_CLASS, Value::Ulong(CKO_PUBLIC_KEY)), (CKA_KEY_TYPE, Value::Ulong(key_type))];
+            [key, version::public_template(private)].concat()
+        }
+    };
+    if weakness::of(private).is_some() {
+        // The next version of a weak RSA key has the usual exponent.
+        template.retain(|(kind, _)| *kind != CKA_PUBLIC_EXPONENT);
+        template.push((CKA_PUBLIC_EXPONENT, Value::Bytes(vec![1, 0, 1])));
+    }
+    let public_draft = draft(template, login)?;
+    let private_draft = draft(version::next_template(private, day(0))?, login)?;
+    let (first, second) = generate(Params::None, public_draft.attributes(), private_draft.attributes())?;
+    let mut new_public = complete(public_draft, first, mechanism)?;
+    let mut new_private = complete(private_draft, second, mechanism)?;
+    let value = match version::shared_value(private.key_type()) {
+        CKA_PUBLIC_KEY_INFO => CKA_VALUE,
+        value => value,
+    };
+    let id = Hash::Sha1.digest(new_public.bytes(value));
+    version::follow(public.unwrap_or(private), &mut new_public, &id);
+    version::follow(private, &mut new_private, &id);
+    // Both halves of a pair have the same number. The first public half begins a series of its own.
+    new_public.set(CKA_STRONGROOM_VERSION, Value::Ulong(version::number(&new_private)));
+    if public.is_none() {
+        new_public.take(CKA_STRONGROOM_SERIES);
+    }
+    Ok((new_public, new_private))
+}
+
+impl Token {
+    /// Puts a new version of the caller's private or secret key in its place, together with its public half.
+    ///
+    /// * `ActionProhibited`: the key is not the caller's or not in the file, or a newer version took its place and still
+    ///   exists.
+    /// * `KeyTypeInconsistent`: it is a public key.
+    /// * `KeySizeRange`: keys of this size are not made any more.
+    /// * `AttributeReadOnly`: what the old version could still do afterwards does not go with what it did before
+    ///   ([`attacks::may_become`]).
+    pub fn rotate(&self, access: Access<'_>, key: Handle) -> Result<Rotated> {
+        self.new_version(access, key, Begins::InPlace { compromised: true })
+    }
+
+    /// As [`Token::rotate`], for a key that is not suspected to be compromised.
+    pub fn rotate_routinely(&self, access: Access<'_>, key: Handle) -> Result<Rotated> {
+        self.new_version(access, key, Begins::InPlace { compromised: false })
+    }
+
+    pub(in crate::token) fn new_version(
+        &self,
+        access: Access<'_>,
+        key: Handle,
+        begins: Begins,
+    ) -> Result<Rotated> {
+        for _ in 0..TRIES {
+            match self.new_version_once(access, key, begins) {
+                Err(Error::FunctionFailed) => {}
+                done => return done,
+            }
+        }
+        Err(Error::FunctionFailed)
+    }
+
+    fn new_version_once(&self, access: Access<'_>, handle: Handle, begins: Begins) -> Result<Rotated> {
+        let (found, key) = self.resolve_for(access, Operation::Rotate, handle)?;
+        let login = access.login.ok_or(Error::UserNotLoggedIn)?;
+        let found = found.ok_or(Error::ActionProhibited)?;
+        if version::is_retired(key.object()) {
+            return match begins {
+                Begins::InPlace { compromised } => self.rotate_without_active(access, found, compromised),
+                Begins::Beside => {
+                    Err(Error::ActionProhibited.because("a newer version took the place of this one"))
+                }
+            };
+        }
+        let family = self.own_family(access, key.object())?;
+        let is_later = |one: &&Opened| version::number(one.key.object()) > version::number(key.object());
+        let waits = |one: &&Opened| is_later(one) && !version::is_retired(one.key.object());
+        match (begins, family.iter().rfind(waits)) {
+            // Nothing else ever activates a secret key's pending version, so success would hide that it is not rotated.
+            (Begins::Beside, Some(_)) if key.class() == CKO_SECRET_KEY => {
+                let why = "the key has a pending version already: `strongroom key rotate KEY --finish` activates it";
+                return Err(Error::ActionProhibited.because(why));
+            }
+            (Begins::Beside, Some(next)) => return self.rotated(access, next),
+            (Begins::Beside, None) => {}
+            (Begins::InPlace { .. }, _) => {
+                attacks::may_become(self.allowed(), key.object(), &version::retired(key.object()))?;
+            }
+        }
+        let from = found.header.id;
+        // Neither the number of a pending version is used again, nor that of an active one that was deleted or dropped.
+        let recorded =
+            self.restrictions(&*self.store()?, key.object(), from)?.map_or(1, |said| said.highest_number());
+        let number =
+            1 + family.iter().map(|one| version::number(one.key.object())).fold(recorded.max(1), u64::max);
+        let (mut steps, mut replaced) = self.steps(access, login, found, &key)?;
+        if begins != Begins::Beside {
+            replaced.extend(self.certificates(access, &key)?);
+            // Whoever could use this version could also use the one that waits, and one that still signs.
+            let works = |one: &Opened| {
+                !version::is_retired(one.key.object()) || version::is_relieved(one.key.object())
+            };
+            for one in family.into_iter().filter(|one| one.header.id != from && works(one)) {
+                replaced.extend(self.public_halves(access, &one.key)?);
+                replaced.push(one);
+            }
+        }
+        for step in &mut steps {
+            step.new.set(CKA_STRONGROOM_VERSION, Value::Ulong(number));
+            match begins {
+                // The old version keeps its CKA_ID: see `version::retired_at_once`.
+                Begins::InPlace { .. } if key.class() == CKO_SECRET_KEY => {}
+                Begins::InPlace { .. } => version::take_id(&mut step.new, key.object()),
+                Begins::Beside => {
+                    replaced.clear();
+                    let mut label = step.new.bytes(CKA_LABEL).to_vec();
+                    if label.is_empty() {
+                        // Java names the certificate, and not its key.
+                        let certificates = self.certificates(access, &key)?;
+                        label = certificates
+                            .first()
+                            .map_or(label, |one| one.key.object().bytes(CKA_LABEL).to_vec());
+                    }
+                    step.new.set(CKA_LABEL, Value::Bytes(self.label_beside(access, &label)?));
+                }
+            }
+            attacks::may_exist(self.allowed(), &step.new)?;
+        }
+        let note = Note::of(Event::Rotate).detail("from", key.id()).detail("version", number);
+        self.store_version(access, login, note, (&steps, begins), &replaced)?;
+        let mut index = self.index.write();
+        let mut handles = steps.iter().map(|step| index.handle(step.id));
+        let key = handles.next().ok_or(Error::GeneralError)?;
+        Ok(Rotated { key, public: handles.next(), version: number })
+    }
+
+    /// Stores the new version and retires what it replaces, in one transaction.
+    fn store_version(
+        &self,
+        access: Access<'_>,
+        login: &Arc<Login>,
+        note: Note,
+        (steps, begins): (&[Step], Begins),
+        replaced: &[Opened],
+    ) -> Result<()> {
+        let note = if begins == Begins::Beside { note.detail("begins", "beside") } else { note };
+        let note = steps.iter().fold(note, |note, step| note.object(step.id));
+        let note = note.public_keys(steps.iter().map(|step| &step.new));
+        let [Step { old: Some(old), id, new }, ..] = steps else { return Err(Error::GeneralError) };
+        self.write(&*self.store()?, Durable::AsConfigured, |change| {
+            change.audit(access.login, note)?;
+            follow(change, old, (new, *id), Some(begins))?;
+            let number = version::number(old.key.object());
+            replaced.iter().try_for_each(|one| replace(change, login, one, number))?;
+            steps.iter().try_for_each(|step| step.store(change, login, begins))
+        })?;
+        let mut index = self.index_for_change();
+        index.forget_restrictions();
+        let olds = steps.iter().filter_map(|step| step.old.as_ref());
+        olds.chain(replaced).for_each(|old| index.forget(old.header.id));
+        Ok(())
+    }
+
+    /// The halves of the next version, the private or secret one first; and further public keys of the old version.
+    fn steps(
+        &self,
+        access: Access<'_>,
+        login: &Arc<Login>,
+        found: Opened,
+        key: &Key,
+    ) -> Result<(Vec<Step>, Vec<Opened>)> {
+        match key.class() {
+            CKO_SECRET_KEY => {
+                let next = next_secret(self.allowed(), key.object(), login)?;
+                Ok((vec![Step::new(Some(found), next)?], Vec::new()))
+            }
+            CKO_PRIVATE_KEY => {
+                let mut halves = self.public_halves(access, key)?;
+                let first = if halves.is_empty() { None } else { Some(halves.remove(0)) };
+                let old = first.as_ref().map(|opened| opened.key.object());
+                let (public, private) = next_pair(self.allowed(), (old, key.object()), login)?;
+                Ok((vec![Step::new(Some(found), private)?, Step::new(first, public)?], halves))
+            }
+            _ => Err(Error::KeyTypeInconsistent),
+        }
+    }
+}
+
+/// Says in the key's restrictions that a new version follows an old one. So all earlier versions are replaced, also one
+/// that comes back from a backup. `begins`: how the new version was created just now; `None` if a pending one becomes active.
+pub(super) fn follow(
+    change: &mut Change<'_>,
+    old: &Opened,
+    (new, id): (&Object, Id),
+    begins: Option<Begins>,
+) -> Result<()> {
+    restrictions::say(change, (new, id), |said, speaker| {
+        let active = ActiveVersion { number: version::number(new), id: id.0 };
+        match begins {
+            Some(Begins::InPlace { compromised }) => said.replace_at_once(speaker, active, compromised),
+            Some(Begins::Beside) => {}
+            None => said.finish_rotation(speaker, active),
+        }
+        said.follow(speaker, old.header.id.0, id.0);
+        said.agree(speaker, new, id.0);
+    })
+}
+
+/// Writes what belongs to the old version `number` of a key as it is after the new version took its place.
+pub(in crate::token) fn replace(
+    change: &mut Change<'_>,
+    login: &Arc<Login>,
+    old: &Opened,
+    number: u64,
+) -> Result<()> {
+    let mut object = old.key.object().clone();
+    match old.key.class() {
+        CKO_CERTIFICATE => version::rename(&mut object, number),
+        _ => object = version::retired_at_once(&object),
+    }
+    rewrite(change, login, old, &object, &[])
+}
+
+/// Writes the next version of an object that was read before. `FunctionFailed` when another process changed it first.
+pub(in crate::token) fn rewrite(
+    change: &mut Change<'_>,
+    login: &Arc<Login>,
+    old: &Opened,
+    next: &Object,
+    holder_changes: &[HolderChange],
+) -> Result<()> {
+    let header = Header { version: old.header.version + 1, ..old.header };
+    sharing::write(change, login, header, next, holder_changes)
+}
+
+/// The users who hold an object, without its owner.
+pub(in crate::token) fn sharers(change: &mut Change<'_>, header: &Header) -> Result<Vec<Id>> {
+    let mut sharers = Vec::new();
+    for holder in change.holders(header.id)? {
+        if holder != header.owner && change.user(holder)?.is_some() {
+            sharers.push(holder);
+        }
+    }
+    Ok(sharers)
+}
+
+impl Step {
+    fn new(old: Option<Opened>, mut new: Object) -> Result<Step> {
+        let id = Id::random()?;
+        new.set(CKA_UNIQUE_ID, Value::Bytes(id.to_string().into_bytes()));
+        new.set(CKA_STRONGROOM_MADE_AT, made_now());
+        Ok(Step { old, id, new })
+    }
+
+    /// `FunctionFailed` when another process changed the old version first.
+    fn store(&self, change: &mut Change<'_>, login: &Arc<Login>, begins: Begins) -> Result<()> {
+        let mut shared = Vec::new();
+        if let Some(old) = &self.old {
+            shared = sharers(change, &old.header)?;
+            let object = old.key.object();
+            let next = match begins {
+                Begins::InPlace { .. } => version::retired_at_once(object),
+                Begins::Beside => version::followed(object),
+            };
+            rewrite(change, login, old, &next, &[])?;
+        }
+        let mut new = self.new.clone();
+        if !new.is_private() {
+            new.set(CKA_STRONGROOM_OWNER, Value::Bytes(login.user.0.to_vec()));
+        }
+        let (kind, id, author) = (Kind::Object, self.id, change.token_id());
+        let header = Header { kind, id, version: 1, epoch: 1, author, owner: Id::NONE, flags: 0 };
+        sharing::write(change, login, header, &new, &[HolderChange::ShareWith(shared)])
+    }
+}

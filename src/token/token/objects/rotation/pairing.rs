@@ -1,0 +1,112 @@
+//! Finds certificates that programs would pair with the wrong key. Programs pair by CKA_ID or by label, and rarely
+//! compare the public keys. This needs no login.
+
+use super::undecrypted::{PrivateKey, series_of};
+use crate::store::{Kind, ReadRecords, Store};
+use crate::token::objects::certified_rotation::public_value;
+use crate::token::objects::restrictions::active_version;
+use crate::token::records::object::{Opened, is_version};
+use crate::token::{Access, Token};
+use cryptoki_sys::*;
+use strongroom_base::error::Result;
+use strongroom_model::Id;
+use strongroom_model::object::{AttributeType, Object, Value, search, version};
+
+const NOBODY: Access<'static> = Access { login: None, write: false, session: 0 };
+
+/// A certificate that has the name of a key, and another public key.
+pub struct MismatchedCertificate {
+    pub id: Id,
+    pub label: String,
+    /// CKA_ID or CKA_LABEL.
+    pub shared: AttributeType,
+}
+
+impl Token {
+    /// The public certificates whose CKA_ID or label belongs to keys, none of which is the certified one.
+    pub fn mismatched_certificates(&self) -> Result<Vec<MismatchedCertificate>> {
+        let store = self.looked()?;
+        let mut scopes = vec![Id::NONE];
+        scopes.extend(store.list(Kind::User)?.iter().map(|user| user.id));
+        let mut mismatched = Vec::new();
+        for opened in self.open_matching(NOBODY, CKO_CERTIFICATE, None)? {
+            let certificate = opened.key.object();
+            if certificate.bytes(CKA_PUBLIC_KEY_INFO).is_empty() {
+                continue;
+            }
+            for shared in [CKA_ID, CKA_LABEL] {
+                let name = (shared, Value::Bytes(certificate.bytes(shared).to_vec()));
+                if !certificate.bytes(shared).is_empty()
+                    && self.names_another_key(&store, &scopes, certificate, &name)?
+                    && !self.is_issuer_in_chain(certificate, &name)?
+                {
+                    let label = String::from_utf8_lossy(certificate.bytes(CKA_LABEL)).into_owned();
+                    mismatched.push(MismatchedCertificate { id: opened.header.id, label, shared });
+                    break;
+                }
+            }
+        }
+        Ok(mismatched)
+    }
+
+    /// The token objects of a class that the caller sees, or those among them that have one attribute.
+    pub(in crate::token) fn open_matching(
+        &self,
+        access: Access<'_>,
+        class: u64,
+        attribute: Option<&(AttributeType, Value)>,
+    ) -> Result<Vec<Opened>> {
+        let mut template = vec![(CKA_CLASS, Value::Ulong(class)), (CKA_TOKEN, Value::Bool(true))];
+        template.extend(attribute.cloned());
+        let resolved = self.find(access, &template)?.into_iter().map(|handle| self.resolve(access, handle));
+        resolved.filter_map(|one| one.map(|(found, _)| found).transpose()).collect()
+    }
+
+    fn names_another_key(
+        &self,
+        store: &Store,
+        scopes: &[Id],
+        certificate: &Object,
+        name: &(AttributeType, Value),
+    ) -> Result<bool> {
+        let terms = search::query(&vec![name.clone(), (CKA_CLASS, Value::Ulong(CKO_PRIVATE_KEY))]);
+        let mut keys = Vec::new();
+        for id in store.ids(Kind::Object, scopes, &terms)? {
+            keys.extend(self.private_key(store, NOBODY, id)?);
+        }
+        // The blind index has no public value of post-quantum keys, so their public key objects stand in.
+        if keys.is_empty() || public_value(certificate).is_none() {
+            let public_keys = self.open_matching(NOBODY, CKO_PUBLIC_KEY, Some(name))?;
+            let is_certified = |key: &Opened| is_same_key(certificate, key.key.object());
+            return Ok(!public_keys.is_empty() && !public_keys.iter().any(is_certified));
+        }
+        let (certified, others): (Vec<_>, Vec<_>) =
+            keys.into_iter().partition(|key| key.has_public_key_of(store, certificate));
+        match &certified[..] {
+            [] => Ok(true),
+            [key] if !others.is_empty() => is_replaced_by_one_of(store, key, &others),
+            _ => Ok(false),
+        }
+    }
+
+    /// Some programs give all certificates of a chain the names of its key.
+    fn is_issuer_in_chain(&self, certificate: &Object, name: &(AttributeType, Value)) -> Result<bool> {
+        let subject = certificate.bytes(CKA_SUBJECT);
+        let is_issued =
+            |other: &Object| other.bytes(CKA_ISSUER) == subject && other.bytes(CKA_SUBJECT) != subject;
+        let namesakes = self.open_matching(NOBODY, CKO_CERTIFICATE, Some(name))?;
+        Ok(namesakes.iter().any(|other| is_issued(other.key.object())))
+    }
+}
+
+fn is_same_key(certificate: &Object, public_key: &Object) -> bool {
+    let same_value = |value| search::matches(public_key, &vec![value]);
+    version::has_same_public_key(certificate, public_key) || public_value(certificate).is_some_and(same_value)
+}
+
+/// A version that only the key's restrictions retire still has its former names in the blind index.
+fn is_replaced_by_one_of(store: &Store, key: &PrivateKey, others: &[PrivateKey]) -> Result<bool> {
+    let series = series_of(store, &key.row)?.unwrap_or(key.id());
+    let active = active_version(store, series)?;
+    Ok(others.iter().any(|other| Some(other.id()) == active && is_version(store, &other.row, series)))
+}

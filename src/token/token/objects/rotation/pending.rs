@@ -1,0 +1,111 @@
+//! Finds pending versions, also for callers who cannot decrypt all versions of a key.
+//!
+//! A record's header tells whether it is retired, the blind index tells its series, and the key's restrictions name the
+//! active version. Only the audit log tells when a version was created.
+
+use super::undecrypted::{family_headers, is_retired};
+use crate::audit::{Entry, Event};
+use crate::store::{Header, Kind, ReadRecords, Store};
+use crate::token::audit::entries;
+use crate::token::objects::restrictions::{active_version, is_record, recorded_series, returned_term};
+use crate::token::{Access, Token};
+use cryptoki_sys::CKA_LABEL;
+use std::collections::{BTreeMap, BTreeSet};
+use strongroom_base::error::Result;
+use strongroom_model::Id;
+use strongroom_model::object::version;
+use strongroom_model::token::Handle;
+
+/// A pending version, as far as it is known without a login.
+pub struct PendingVersion {
+    pub id: Id,
+    pub owner: String,
+    /// The label of its public key. Empty for a secret key, whose label is encrypted.
+    pub label: String,
+    /// When it came into this token (RFC 3339). `None`: before the oldest entry of the audit log.
+    pub since: Option<String>,
+}
+
+/// What the audit log says about a version.
+enum History {
+    Pending { since: String, public_key: Option<Id> },
+    Activated,
+}
+
+impl Token {
+    /// Whether a version is pending, even if the caller does not see the active one.
+    pub fn is_pending(&self, access: Access<'_>, key: Handle) -> Result<bool> {
+        let (found, key) = self.resolve(access, key)?;
+        let Some(found) = found.filter(|_| !version::is_retired(key.object())) else { return Ok(false) };
+        let Some(series) = Id::named(&version::series(key.object())) else { return Ok(false) };
+        let store = self.store()?;
+        let active = active_version(&*store, series)?.unwrap_or(series);
+        let is_behind_active = active != found.header.id
+            && store.load(Kind::Object, active)?.is_some_and(|record| !is_retired(&record.header));
+        Ok(is_behind_active || self.waits(access, &key)?)
+    }
+
+    /// The pending versions of all users' keys. In a cluster, each host reports those that its own audit log records.
+    pub fn pending_versions(&self) -> Result<Vec<PendingVersion>> {
+        let store = self.looked()?;
+        let candidates = inactive_versions(&store)?;
+        if candidates.is_empty() {
+            return Ok(Vec::new());
+        }
+        let mut history = BTreeMap::new();
+        entries(&store, 1, &mut |_, entry| {
+            note_history(entry, &candidates, &mut history);
+            true
+        })?;
+        let mut pending = Vec::new();
+        for (id, owner) in candidates {
+            let (since, public_key) = match history.remove(&id) {
+                Some(History::Pending { since, public_key }) => (Some(since), public_key),
+                Some(History::Activated) => continue,
+                None if self.config().cluster.is_some() => continue,
+                // A restored version may be an old one, which only the key's restrictions retire.
+                None if store.has_term(id, owner, &returned_term())? => continue,
+                None => (None, None),
+            };
+            let public_key = public_key.map(|id| self.open_record(&store, None, id)).transpose()?.flatten();
+            let label = public_key.as_ref().map_or(&[][..], |opened| opened.key.object().bytes(CKA_LABEL));
+            let label = String::from_utf8_lossy(label).into_owned();
+            pending.push(PendingVersion { id, owner: self.name_of(owner)?, label, since });
+        }
+        Ok(pending)
+    }
+}
+
+/// The private records that are neither retired nor the active version of their key, each with its owner.
+fn inactive_versions(store: &Store) -> Result<BTreeMap<Id, Id>> {
+    // Creating the second version rewrites the first one, so a record that was written only once begins no series.
+    let may_begin_series =
+        |header: &&Header| header.version > 1 && header.owner != Id::NONE && !is_record(header.id);
+    let mut all_series: BTreeSet<Id> =
+        store.list(Kind::Object)?.iter().filter(may_begin_series).map(|header| header.id).collect();
+    all_series.extend(recorded_series(store)?);
+    let mut inactive = BTreeMap::new();
+    for series in all_series {
+        let expected = active_version(store, series)?.unwrap_or(series);
+        let Some(record) = store.load(Kind::Object, expected)? else { continue };
+        let mut live = family_headers(store, record.header.owner, series)?;
+        live.retain(|header| !is_retired(header));
+        // Older builds record no active version. It is the one that was rewritten when the pending one was created.
+        let active = live.iter().max_by_key(|header| (header.id == expected, header.version));
+        let active = active.map(|header| header.id);
+        let others = live.iter().filter(|header| Some(header.id) != active && header.id != series);
+        inactive.extend(others.map(|header| (header.id, header.owner)));
+    }
+    Ok(inactive)
+}
+
+fn note_history(entry: &Entry, wanted: &BTreeMap<Id, Id>, history: &mut BTreeMap<Id, History>) {
+    let object = |at: usize| entry.objects.get(at).and_then(|id| Id::named(id.as_bytes()));
+    let Some(id) = object(0).filter(|id| wanted.contains_key(id)) else { return };
+    let pending = || History::Pending { since: entry.time.clone(), public_key: object(1) };
+    if entry.event == Event::Rotate.name() {
+        history.insert(id, if entry.details.contains_key("begins") { pending() } else { History::Activated });
+    } else if entry.event == Event::ReplicatedIn.name() {
+        history.entry(id).or_insert_with(pending);
+    }
+}

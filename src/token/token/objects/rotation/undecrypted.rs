@@ -1,0 +1,118 @@
+//! What headers and the blind index tell about private keys that the caller cannot decrypt: for officers, and for
+//! `doctor`, which does not log in.
+
+use crate::store::{Header, Kind, ReadRecords, RecordRow, Store};
+use crate::token::objects::certified_rotation::public_value;
+use crate::token::objects::restrictions::recorded_series;
+use crate::token::records::object::{Opened, series_term};
+use crate::token::{Access, Token};
+use cryptoki_sys::*;
+use strongroom_base::error::Result;
+use strongroom_model::Id;
+use strongroom_model::object::attribute::CKA_STRONGROOM_OWNER;
+use strongroom_model::object::{AttributeType, Object, Value, search, version};
+
+/// The bit of a header's strictness that stands for CKA_STRONGROOM_RETIRED. It is part of the file format.
+const RETIRED: u32 = 1 << 6;
+
+/// Whether a version was stored as retired. The key's restrictions can retire further versions.
+pub(in crate::token) fn is_retired(header: &Header) -> bool {
+    header.strictness() & RETIRED != 0
+}
+
+/// The headers of an owner's versions of a key, in no order. `series`: the id of the first version.
+pub(in crate::token) fn family_headers(store: &Store, owner: Id, series: Id) -> Result<Vec<Header>> {
+    let mut ids = store.ids(Kind::Object, &[owner], &[series_term(series)])?;
+    // A first version from a backup that was made before its rotation is in no series.
+    if !ids.contains(&series) {
+        ids.insert(0, series);
+    }
+    let records = ids.into_iter().filter_map(|id| store.load(Kind::Object, id).transpose());
+    records.map(|record| record.map(|record| record.header)).collect()
+}
+
+/// The id of the first version of a record's key. `None`: the key was never rotated, or its first version is gone and
+/// no restrictions name it.
+pub(in crate::token) fn series_of(store: &Store, row: &RecordRow) -> Result<Option<Id>> {
+    let owner = row.record.header.owner;
+    let candidates = store.ids(Kind::Object, &[owner], &[])?.into_iter();
+    let is_first = |first: &Id| store.row_has_term(row, owner, &series_term(*first));
+    Ok(candidates.chain(recorded_series(store)?).find(is_first))
+}
+
+/// The record of a private key, and its attributes if the caller can decrypt them.
+pub(in crate::token) struct PrivateKey {
+    pub row: RecordRow,
+    pub opened: Option<Opened>,
+}
+
+impl Token {
+    /// `None` if there is no private key with this id.
+    pub(in crate::token) fn private_key(
+        &self,
+        store: &Store,
+        access: Access<'_>,
+        id: Id,
+    ) -> Result<Option<PrivateKey>> {
+        let Some(row) = store.whole(id)?.filter(|row| row.record.header.kind == Kind::Object) else {
+            return Ok(None);
+        };
+        let key = PrivateKey { row, opened: None };
+        if !key.is_indexed_under(store, (CKA_CLASS, Value::Ulong(CKO_PRIVATE_KEY))) {
+            return Ok(None);
+        }
+        Ok(Some(PrivateKey { opened: self.open_record(store, access.login, id)?, ..key }))
+    }
+}
+
+impl PrivateKey {
+    pub fn id(&self) -> Id {
+        self.row.record.header.id
+    }
+
+    pub fn owner(&self) -> Id {
+        self.opened.as_ref().map_or(self.row.record.header.owner, owner_of)
+    }
+
+    /// The id of the key's first version.
+    pub fn series(&self, store: &Store) -> Result<Id> {
+        let series = match &self.opened {
+            Some(opened) => Id::named(&version::series(opened.key.object())),
+            None => series_of(store, &self.row)?,
+        };
+        Ok(series.unwrap_or(self.id()))
+    }
+
+    pub fn is_retired(&self) -> bool {
+        let by_header = is_retired(&self.row.record.header);
+        self.opened.as_ref().map_or(by_header, |opened| version::is_retired(opened.key.object()))
+    }
+
+    /// Whether a certificate or a public key belongs to this key. The blind index has no public value of post-quantum
+    /// keys: unless such a key is decrypted, its CKA_ID decides.
+    pub fn has_public_key_of(&self, store: &Store, object: &Object) -> bool {
+        match (public_value(object), &self.opened) {
+            (Some(value), _) => self.is_indexed_under(store, value),
+            (None, Some(opened)) => version::has_same_public_key(opened.key.object(), object),
+            (None, None) => self.has_name_of(store, object, CKA_ID),
+        }
+    }
+
+    /// Whether this key was stored with the same CKA_LABEL or CKA_ID as an object. An empty name matches nothing.
+    pub fn has_name_of(&self, store: &Store, object: &Object, name: AttributeType) -> bool {
+        self.is_indexed_under(store, (name, Value::Bytes(object.bytes(name).to_vec())))
+    }
+
+    fn is_indexed_under(&self, store: &Store, attribute: (AttributeType, Value)) -> bool {
+        let owner = self.row.record.header.owner;
+        search::query(&vec![attribute]).iter().any(|term| store.row_has_term(&self.row, owner, term))
+    }
+}
+
+/// The owner of a private object, or the creator of a public one.
+pub(in crate::token) fn owner_of(opened: &Opened) -> Id {
+    match opened.header.owner {
+        Id::NONE => opened.key.object().bytes(CKA_STRONGROOM_OWNER).try_into().map_or(Id::NONE, Id),
+        owner => owner,
+    }
+}

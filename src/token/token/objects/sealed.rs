@@ -1,0 +1,133 @@
+//! Sealed session objects. A service keeps session objects only in memory, and gives its client an encrypted copy of each. Any
+//! service of the token restores the object from that copy, after a restart, a failover or a fork.
+//!
+//! The sealing key follows from a secret of the token and from the client's scope, so a copy is useless to another client. For
+//! a private object it also follows from the user's keys and from the number of their forced logouts.
+//!
+//! The session copy of a token key is sealed without its key material, and gets that from the original again. Otherwise it would
+//! outlive the original's destruction.
+//!
+//! A sealed object is one byte that says whether it is private, and then the AES-GCM encryption of: the handle of its original
+//! (u64, or 0), its unique id (16 bytes), and its attributes (`object/encoding.rs`). The handle is authenticated with it.
+
+use crate::store::{ReadRecords, Store};
+use crate::token::objects::handles::Place;
+use crate::token::policy::{self, attacks};
+use crate::token::records::user_keys;
+use crate::token::{Access, Login, Token};
+use cryptoki_sys::CK_INVALID_HANDLE;
+use std::sync::Arc;
+use strongroom_base::error::{Error, Result};
+use strongroom_crypto::guarded::heap;
+use strongroom_crypto::{Secret, derive};
+use strongroom_model::mechanism::Key;
+use strongroom_model::object::{AttributeType, Object, rules};
+use strongroom_model::token::Handle;
+
+/// How many copies of an object exist at most while it is sealed or restored. A data object may have many megabytes.
+const COPIES: usize = 5;
+
+/// A session object in the form that a client keeps.
+pub struct Sealed {
+    pub handle: Handle,
+    pub is_private: bool,
+    pub bytes: Vec<u8>,
+}
+
+/// `user`: the login, for a private object.
+fn sealing_key(store: &Store, scope: &[u8], user: Option<&Login>) -> Secret {
+    let (own, logouts) = user.map_or((&[][..], 0), |login| (&login.keys.own[..], login.logouts));
+    let purpose = [&b"strongroom session object"[..], &logouts.to_le_bytes(), scope].concat();
+    derive::hkdf_sha256(&store.derived_secret(b"session objects"), own, &purpose, 32)
+}
+
+fn key_material(object: &Object) -> Vec<AttributeType> {
+    let kinds = object.attributes().into_iter().map(|(kind, _)| kind);
+    kinds.filter(|kind| rules::is_hidden(object, *kind)).collect()
+}
+
+impl Token {
+    /// The objects that must be sealed again when the user gets new keys.
+    pub fn private_session_objects(&self) -> Vec<Handle> {
+        let index = self.index.read();
+        index.sessions().filter(|(.., key)| key.is_private()).map(|(_, handle, _)| handle).collect()
+    }
+
+    /// Seals a session object for the client with this scope. `None` if the handle names no session object that the caller sees.
+    pub fn seal_object(&self, access: Access<'_>, scope: &[u8], handle: Handle) -> Result<Option<Sealed>> {
+        let (original, key) = {
+            let index = self.index.read();
+            let Some(Place::Session { key, session: 1.. }) = index.place(handle) else { return Ok(None) };
+            let original = index.original(handle).filter(|(_, copy)| copy.key_type().is_some());
+            original.unwrap_or_else(|| (CK_INVALID_HANDLE, Arc::clone(key)))
+        };
+        let is_private = key.is_private();
+        if !policy::may_see(access.login, false, is_private) {
+            return Ok(None);
+        }
+        let values = key.object().attributes().into_iter().filter_map(|(_, value)| value.bytes());
+        heap::room_for(COPIES * values.map(<[u8]>::len).sum::<usize>())?;
+        let mut object = key.object().clone();
+        if original != CK_INVALID_HANDLE {
+            key_material(&object).into_iter().for_each(|kind| drop(object.take(kind)));
+        }
+        let id = object.id_in_memory().ok_or(Error::GeneralError)?;
+        let plain = Secret::from([&original.to_le_bytes()[..], &id, &object.encode()].concat());
+        let user = access.login.filter(|_| is_private).map(|login| &**login);
+        let encrypted =
+            user_keys::wrap(&sealing_key(&*self.store()?, scope, user), &handle.to_le_bytes(), &plain)?;
+        Ok(Some(Sealed { handle, is_private, bytes: [&[is_private.into()][..], &encrypted].concat() }))
+    }
+
+    /// Restores a sealed object under its handle, as an object of the caller's session. It replaces an earlier version.
+    /// `ObjectHandleInvalid` if it was not sealed for this client, handle and login, or if its original is gone.
+    pub fn restore_object(
+        &self,
+        access: Access<'_>,
+        scope: &[u8],
+        handle: Handle,
+        sealed: &[u8],
+    ) -> Result<()> {
+        heap::room_for(COPIES * sealed.len())?;
+        let plain = self.unseal(access, scope, handle, sealed)?;
+        let (original, rest) = plain.split_first_chunk().ok_or(Error::ObjectHandleInvalid)?;
+        let (id, attributes) = rest.split_first_chunk().ok_or(Error::ObjectHandleInvalid)?;
+        let (original, mut object) = (Handle::from_le_bytes(*original), Object::decode(attributes)?);
+        object.set_unique_id(*id);
+        if original != CK_INVALID_HANDLE {
+            let (_, key) = self.resolve(access, original)?;
+            for kind in key_material(key.object()) {
+                key.object().get(kind).into_iter().for_each(|value| object.set(kind, value.clone()));
+            }
+        }
+        attacks::may_exist(self.allowed(), &object)?;
+        policy::may_make(access, &object)?;
+        let mut index = self.index_for_change();
+        if let Some(Place::Session { key, session: 1.. }) = index.place(handle) {
+            let changed = Arc::new(key.changed(object));
+            index.set_session(handle, changed);
+            return Ok(());
+        }
+        index.reserve(1)?;
+        let added = index.add_session(access.session, Arc::new(Key::new(object)), Some(handle));
+        if added != handle {
+            // Only the handle that follows from an idempotency key is the same in each application.
+            index.remove(added);
+            return Err(Error::ObjectHandleInvalid);
+        }
+        index.link(original, handle);
+        Ok(())
+    }
+
+    fn unseal(&self, access: Access<'_>, scope: &[u8], handle: Handle, sealed: &[u8]) -> Result<Secret> {
+        let store = self.store()?;
+        let (is_private, encrypted) = sealed.split_first().ok_or(Error::ObjectHandleInvalid)?;
+        let user = match (is_private, access.login) {
+            (0, _) => None,
+            (1, Some(login)) => Some(&**login),
+            _ => return Err(Error::ObjectHandleInvalid),
+        };
+        let opened = user_keys::unwrap(&sealing_key(&store, scope, user), &handle.to_le_bytes(), encrypted);
+        opened.map_err(|_| Error::ObjectHandleInvalid)
+    }
+}

@@ -1,0 +1,198 @@
+//! The versions of a key, and what belongs to it: its public halves and certificates.
+//!
+//! A key is a *family*: the version in its place, earlier ones, and perhaps one that waits ([`Token::family`]). What is
+//! done to the version in its place is meant for all of them. What is done to another one is meant for that one alone.
+
+use crate::token::policy::{self, Operation};
+use crate::token::records::object::Opened;
+use crate::token::{Access, Token};
+use cryptoki_sys::*;
+use strongroom_base::error::Result;
+use strongroom_model::mechanism::Key;
+use strongroom_model::object::attribute::CKA_STRONGROOM_SERIES;
+use strongroom_model::object::{Object, Template, Value, version};
+use strongroom_model::token::Handle;
+
+/// Finds the certificates of a key, whatever their CKA_ID. `None` for a key without CKA_PUBLIC_KEY_INFO.
+pub(super) fn certificates_of(key: &Key) -> Option<Template> {
+    let info = key.object().bytes(CKA_PUBLIC_KEY_INFO).to_vec();
+    let terms = [(CKA_CLASS, Value::Ulong(CKO_CERTIFICATE)), (CKA_TOKEN, Value::Bool(true))];
+    (!info.is_empty()).then(|| [&terms[..], &[(CKA_PUBLIC_KEY_INFO, Value::Bytes(info))]].concat())
+}
+
+/// Whether an earlier version is still in the place that a key is to take.
+fn waits_behind(key: &Object, earlier: &Object) -> bool {
+    !version::is_retired(earlier) && version::number(earlier) < version::number(key)
+}
+
+impl Token {
+    /// All versions of a key that are still there and that the caller sees, the first one first.
+    pub(in crate::token) fn family(&self, access: Access<'_>, object: &Object) -> Result<Vec<Opened>> {
+        let (series, class) = (version::series(object), (CKA_CLASS, Value::Ulong(object.class())));
+        let mut family: Vec<Opened> = Vec::new();
+        // The first version has a series only since there is another one. One that comes back from a backup has none.
+        for kind in [CKA_STRONGROOM_SERIES, CKA_UNIQUE_ID] {
+            for handle in self.find(access, &vec![(kind, Value::Bytes(series.clone())), class.clone()])? {
+                let found = self.resolve(access, handle)?.0;
+                let known = |found: &Opened| family.iter().any(|one| one.header.id == found.header.id);
+                family.extend(found.filter(|found| !known(found)));
+            }
+        }
+        family.sort_by_key(|one| (version::number(one.key.object()), one.header.id));
+        Ok(family)
+    }
+
+    /// The versions of a key that belong to the caller.
+    pub(super) fn own_family(&self, access: Access<'_>, object: &Object) -> Result<Vec<Opened>> {
+        let mut family = self.family(access, object)?;
+        family.retain(|one| policy::may(access, Operation::Rotate, &one.key, Some(one)).is_ok());
+        Ok(family)
+    }
+
+    /// All versions of a key that are still there, the first one first.
+    pub fn versions(&self, access: Access<'_>, key: Handle) -> Result<Vec<Handle>> {
+        let (found, known) = self.resolve(access, key)?;
+        match found {
+            Some(_) => {
+                Ok(self.family(access, known.object())?.iter().map(|one| self.handle_of(one)).collect())
+            }
+            None => Ok(vec![key]),
+        }
+    }
+
+    /// Whether a change of this version is meant for the whole key.
+    pub(super) fn means_all(&self, access: Access<'_>, found: &Opened) -> Result<bool> {
+        if !version::is_versioned(found.key.object()) || self.index.read().is_single(access.session) {
+            return Ok(false);
+        }
+        let family = self.own_family(access, found.key.object())?;
+        let in_place = family.iter().find(|one| !version::is_retired(one.key.object()));
+        Ok(in_place.is_some_and(|one| one.header.id == found.header.id))
+    }
+
+    /// The other versions of a key that belong to the caller.
+    pub(super) fn other_versions(&self, access: Access<'_>, found: &Opened) -> Result<Vec<Opened>> {
+        if !version::is_versioned(found.key.object()) {
+            return Ok(Vec::new());
+        }
+        let mut others = self.own_family(access, found.key.object())?;
+        others.retain(|one| one.header.id != found.header.id);
+        Ok(others)
+    }
+
+    /// The versions of a key that a change of this one is meant for, the first one first.
+    pub fn meant_versions(&self, access: Access<'_>, key: Handle) -> Result<Vec<Handle>> {
+        let (found, _) = self.resolve(access, key)?;
+        let Some(found) = found else { return Ok(vec![key]) };
+        if !self.means_all(access, &found)? {
+            return Ok(vec![key]);
+        }
+        let family = self.own_family(access, found.key.object())?;
+        Ok(family.iter().map(|one| self.handle_of(one)).collect())
+    }
+
+    /// The later versions of a key that are not retired, the newest last. They wait for its place.
+    pub(super) fn later(&self, access: Access<'_>, object: &Object) -> Result<Vec<Opened>> {
+        let mut later = self.own_family(access, object)?;
+        later.retain(|one| {
+            !version::is_retired(one.key.object())
+                && version::number(one.key.object()) > version::number(object)
+        });
+        Ok(later)
+    }
+
+    /// The version that waits to take the place of a key.
+    pub fn successor(&self, access: Access<'_>, key: Handle) -> Result<Option<Handle>> {
+        let (_, key) = self.resolve(access, key)?;
+        let next = self.later(access, key.object())?.pop();
+        Ok(next.filter(|_| !version::is_retired(key.object())).map(|next| self.handle_of(&next)))
+    }
+
+    /// The key whose place this one waits to take.
+    pub fn predecessor(&self, access: Access<'_>, key: Handle) -> Result<Option<Handle>> {
+        let (_, key) = self.resolve(access, key)?;
+        if version::is_retired(key.object()) {
+            return Ok(None);
+        }
+        let before = |one: &&Opened| waits_behind(key.object(), one.key.object());
+        Ok(self.own_family(access, key.object())?.iter().rfind(before).map(|one| self.handle_of(one)))
+    }
+
+    /// Whether a key waits to take the place of another one, whoever owns them.
+    pub(super) fn waits(&self, access: Access<'_>, key: &Key) -> Result<bool> {
+        let family = self.family(access, key.object())?;
+        Ok(!version::is_retired(key.object())
+            && family.iter().any(|one| waits_behind(key.object(), one.key.object())))
+    }
+
+    fn handle_of(&self, opened: &Opened) -> Handle {
+        self.index.write().handle(opened.header.id)
+    }
+
+    /// The public keys of a private key that belong to the caller, retired ones included; the one with the same CKA_ID
+    /// comes first. Public keys that other users made of it stay as they are.
+    pub(super) fn all_public_halves(&self, access: Access<'_>, private: &Key) -> Result<Vec<Opened>> {
+        let object = private.object();
+        let value = version::shared_value(private.key_type());
+        let same = |kind| (kind, Value::Bytes(object.bytes(kind).to_vec()));
+        let wanted =
+            vec![(CKA_CLASS, Value::Ulong(CKO_PUBLIC_KEY)), (CKA_TOKEN, Value::Bool(true)), same(value)];
+        let mut halves = self.own(access, &wanted)?;
+        halves.retain(|half| half.key.key_type() == private.key_type());
+        halves.sort_by_key(|half| half.key.object().bytes(CKA_ID) != object.bytes(CKA_ID));
+        Ok(halves)
+    }
+
+    /// The public keys of a private key that the caller may retire.
+    pub(super) fn public_halves(&self, access: Access<'_>, private: &Key) -> Result<Vec<Opened>> {
+        let mut halves = self.all_public_halves(access, private)?;
+        halves.retain(|half| !version::is_retired(half.key.object()));
+        Ok(halves)
+    }
+
+    /// The public halves of a private key that belong to the caller.
+    pub fn public_halves_of(&self, access: Access<'_>, key: Handle) -> Result<Vec<Handle>> {
+        let (_, key) = self.resolve(access, key)?;
+        if key.class() != CKO_PRIVATE_KEY {
+            return Ok(Vec::new());
+        }
+        let halves = self.all_public_halves(access, &key)?;
+        Ok(halves.iter().map(|half| self.handle_of(half)).collect())
+    }
+
+    /// The objects that match and that the caller may replace.
+    fn own(&self, access: Access<'_>, template: &Template) -> Result<Vec<Opened>> {
+        let mut own = Vec::new();
+        for handle in self.find(access, template)? {
+            let (found, key) = self.resolve(access, handle)?;
+            own.extend(
+                found.filter(|found| policy::may(access, Operation::Rotate, &key, Some(found)).is_ok()),
+            );
+        }
+        Ok(own)
+    }
+
+    /// The certificates of a private key, whoever brought them: a certificate follows its key.
+    pub(super) fn certificates(&self, access: Access<'_>, private: &Key) -> Result<Vec<Opened>> {
+        let Some(wanted) = certificates_of(private) else { return Ok(Vec::new()) };
+        let found = self.find(access, &wanted)?;
+        let opened = found.into_iter().map(|handle| self.resolve(access, handle));
+        opened.filter_map(|one| one.map(|(found, _)| found).transpose()).collect()
+    }
+
+    /// What goes with versions of a key when they are given away: the caller's public halves and certificates.
+    pub(super) fn belongings<'a>(
+        &self,
+        access: Access<'_>,
+        versions: impl Iterator<Item = &'a Opened>,
+    ) -> Result<Vec<Opened>> {
+        let mut belongings = Vec::new();
+        for version in versions.filter(|version| version.key.class() == CKO_PRIVATE_KEY) {
+            belongings.extend(self.all_public_halves(access, &version.key)?);
+            if let Some(certificates) = certificates_of(&version.key) {
+                belongings.extend(self.own(access, &certificates)?);
+            }
+        }
+        Ok(belongings)
+    }
+}

@@ -1,0 +1,163 @@
+//! Counting wrong passwords. Each distinct wrong password counts once: repeating it teaches a guesser nothing, and a server
+//! with a stale PIN must not lock its user.
+//!
+//! Most failures count in the user's record, and lock the user on all hosts. Two kinds count in a row of this host's `meta`
+//! table instead, and shut out only their [`Source`].
+
+use crate::audit::Process;
+use crate::store::{Change, ReadRecords};
+use crate::token::records::user::{FailureTag, User};
+use strongroom_base::error::Result;
+use strongroom_crypto::hash::Hmac;
+use strongroom_crypto::{Hash, Secret};
+use strongroom_model::Id;
+
+/// All callers together get this many times `max_failures` guesses for an officer. One person may control many accounts.
+const MAX_CALLERS: u32 = 20;
+
+const SOURCE_LENGTH: usize = 8;
+const ENTRY_LENGTH: usize = SOURCE_LENGTH + size_of::<FailureTag>();
+
+/// Identifies a wrong password. It is derived from the Argon2id result, so that a stored tag is no fast hash of a password that
+/// may be one typo away from the right one.
+pub(super) fn tag(kek: &Secret) -> FailureTag {
+    Hmac::sha256(kek, &[b"failed password"]).first_chunk().copied().unwrap_or_default()
+}
+
+/// Where attempts come from that have a count of their own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(in crate::token) struct Source([u8; SOURCE_LENGTH]);
+
+impl Source {
+    /// This caller's PINs of the form `name:password` with a name that nobody has, which were tried as the default user's
+    /// password.
+    pub fn of_unknown_names() -> Source {
+        Source(Source::of_caller().map_or([0; SOURCE_LENGTH], |caller| caller.0.map(|byte| !byte)))
+    }
+
+    /// The enrolled client or Unix account whose request this thread executes. `None` outside a service.
+    pub fn of_caller() -> Option<Source> {
+        let Process { client, account, .. } = Process::client()?;
+        let name = match client {
+            Some(client) => format!("client {client}"),
+            None => format!("account {}", account?),
+        };
+        Hash::Sha256.digest(name.as_bytes()).first_chunk().copied().map(Source)
+    }
+}
+
+/// The failures of all sources for one user on this host.
+///
+/// The row holds the strictness of the user's record (u32, big-endian), then a source and a tag for each failure. An unlock or
+/// a new password on any host changes the strictness, and so clears the row.
+#[derive(Clone, Default)]
+pub(in crate::token) struct LocalFailures(Vec<(Source, FailureTag)>);
+
+fn row_name(user: Id) -> String {
+    format!("failures-{user}")
+}
+
+impl LocalFailures {
+    pub fn load(records: &impl ReadRecords, user: &User) -> Result<LocalFailures> {
+        let row = records.local(&row_name(user.header.id))?.unwrap_or_default();
+        let entries = row.strip_prefix(&user.header.strictness().to_be_bytes()).unwrap_or_default();
+        let decode = |entry: &[u8; ENTRY_LENGTH]| Some((Source(*entry.first_chunk()?), *entry.last_chunk()?));
+        Ok(LocalFailures(entries.as_chunks().0.iter().filter_map(decode).collect()))
+    }
+
+    fn save(&self, change: &mut Change<'_>, user: &User) -> Result<()> {
+        let mut row = user.header.strictness().to_be_bytes().to_vec();
+        for (source, tag) in &self.0 {
+            row.extend(source.0.iter().chain(tag));
+        }
+        change.set_local(&row_name(user.header.id), &row)
+    }
+
+    pub fn clear(change: &mut Change<'_>, user: Id) -> Result<()> {
+        change.set_local(&row_name(user), &[])
+    }
+
+    /// The failures of one source, or `max_failures` if all sources together have used up their guesses.
+    pub fn count(&self, source: Source, max_failures: u32) -> u32 {
+        if self.0.len() >= (MAX_CALLERS * max_failures) as usize {
+            return max_failures;
+        }
+        self.0.iter().filter(|(from, _)| *from == source).count() as u32
+    }
+}
+
+/// A user's record, and the count that an attempt to log in as this user adds to.
+pub(super) struct FailureCounter {
+    pub user: User,
+    /// `None`: the attempt counts in the user's record.
+    local: Option<(Source, LocalFailures)>,
+    max_failures: u32,
+}
+
+impl FailureCounter {
+    pub fn new(
+        records: &impl ReadRecords,
+        user: User,
+        source: Option<Source>,
+        max_failures: u32,
+    ) -> Result<FailureCounter> {
+        let load = |source| LocalFailures::load(records, &user).map(|failures| (source, failures));
+        Ok(FailureCounter { local: source.map(load).transpose()?, user, max_failures })
+    }
+
+    pub fn source(&self) -> Option<Source> {
+        self.local.as_ref().map(|(source, _)| *source)
+    }
+
+    pub fn count(&self) -> u32 {
+        self.count_of_source().max(self.user.failures)
+    }
+
+    pub fn count_of_source(&self) -> u32 {
+        self.local.as_ref().map_or(0, |(source, all)| all.count(*source, self.max_failures))
+    }
+
+    /// Whether further attempts are refused, because the user is locked or the source is shut out.
+    pub fn is_exhausted(&self) -> bool {
+        self.count() >= self.max_failures
+    }
+
+    pub fn is_user_locked(&self) -> bool {
+        self.user.failures >= self.max_failures
+    }
+
+    pub fn has_counted(&self, tag: FailureTag) -> bool {
+        match &self.local {
+            Some((source, all)) => all.0.contains(&(*source, tag)),
+            None => self.user.failure_tags.contains(&tag),
+        }
+    }
+
+    /// Counts a wrong password, unless it is counted already. Returns whether it was new.
+    pub fn add(&mut self, tag: FailureTag) -> bool {
+        if self.has_counted(tag) {
+            return false;
+        }
+        match &mut self.local {
+            Some((source, all)) => all.0.push((*source, tag)),
+            None => {
+                self.user.failure_tags.push(tag);
+                self.user.failures = self.user.failures.saturating_add(1);
+            }
+        }
+        true
+    }
+
+    /// Resets the count after a right password.
+    pub fn reset(&mut self) {
+        self.user.clear_failures();
+        if let Some((source, all)) = &mut self.local {
+            all.0.retain(|(from, _)| from != source);
+        }
+    }
+
+    /// Writes the count of the source, but not the user's record.
+    pub fn save_local(&self, change: &mut Change<'_>) -> Result<()> {
+        self.local.iter().try_for_each(|(_, all)| all.save(change, &self.user))
+    }
+}

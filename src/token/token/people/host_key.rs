@@ -1,0 +1,41 @@
+//! Renews a single host's key, so that an earlier copy of the token's file can no longer pose as the host.
+
+use crate::audit::{Event, Note};
+use crate::store::Kind;
+use crate::token::policy::{Operation, may_manage};
+use crate::token::records::client::Client;
+use crate::token::records::host;
+use crate::token::records::login::still_good;
+use crate::token::transaction::Durable;
+use crate::token::{Access, Token};
+use strongroom_base::error::{Error, Result};
+use strongroom_crypto::Secret;
+
+impl Token {
+    /// An officer gives this host a new identity. Clients stay enrolled, but get new ticket secrets, because a copy has
+    /// the old ones. Invitations end, because they name the old key. `ActionProhibited` for a member of a cluster.
+    pub fn renew_host_key(&self, access: Access<'_>) -> Result<()> {
+        may_manage(access, Operation::ManageMembers)?;
+        let officer = access.login.ok_or(Error::UserNotLoggedIn)?;
+        self.write(&*self.store()?, Durable::OnDisk, |change| {
+            still_good(change, officer)?;
+            if change.member_id().is_some() {
+                return Err(Error::ActionProhibited.because("a member of a cluster keeps its key"));
+            }
+            let (old, new) = (host::own(change)?, host::make(change)?);
+            for mut client in Client::all(change)? {
+                if client.invited_until.is_some() {
+                    change.remove(Kind::Object, client.id)?;
+                    let note =
+                        Note::of(Event::ClientRevoked).object(client.id).detail("client", &client.name);
+                    change.audit(access.login, note)?;
+                } else {
+                    client.tickets = Secret::random(32)?.to_vec();
+                    client.save(change)?;
+                }
+            }
+            let note = Note::of(Event::ApplianceMade).detail("appliance", new.fingerprint());
+            change.audit(access.login, note.detail("replaces", old.fingerprint()))
+        })
+    }
+}

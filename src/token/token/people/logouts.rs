@@ -1,0 +1,66 @@
+//! Ending all logins of a user, in every process and on every host.
+//!
+//! Whatever ends logins raises the user's logout counter (`records/client.rs`), and every login remembers the value that it
+//! began with. So a program that was idle during a lock is logged out, too, and no restore revives a login.
+
+use crate::audit::{Event, Note};
+use crate::store::{ReadRecords, Store};
+use crate::token::Token;
+use crate::token::records::client;
+use crate::token::records::login::goes_on;
+use crate::token::records::user::ReadUsers;
+use crate::token::transaction::Durable;
+use std::collections::BTreeSet;
+use strongroom_base::error::Result;
+use strongroom_model::Id;
+
+impl Token {
+    /// Logs a user out everywhere. Unlike a lock, this lets the user log in again.
+    pub fn log_out_everywhere(&self, user: Id) -> Result<()> {
+        self.tidy_kept(Some(user));
+        let store = self.store()?;
+        // A host that is cut off does it, too.
+        self.write(&store, Durable::OnDisk, |change| {
+            let Some(user) = change.user(user)? else { return Ok(()) };
+            client::count_logout(change, user.header.id)?;
+            change.enter(Note::of(Event::Logout).user(user.person()).detail("logins", "all"))
+        })?;
+        self.look(&store)
+    }
+
+    /// A user's logout counter, from memory if the file is still at the `version` in which it was last read.
+    pub(super) fn logouts_of(&self, store: &Store, version: i64, user: Id) -> Result<u64> {
+        if let Some((_, count)) = self.verifiers.read().logouts.get(&user).filter(|(at, _)| *at == version) {
+            return Ok(*count);
+        }
+        let count = client::logouts_of(store, user)?;
+        self.verifiers.write().logouts.insert(user, (version, count));
+        Ok(count)
+    }
+
+    /// Ends the logins of this process to the former token, after the token was initialised anew.
+    pub(in crate::token) fn end_others_logins(&self, store: &Store) {
+        let given = self.verifiers.read().given();
+        given.iter().filter(|login| login.token != store.token_id()).for_each(|login| login.end());
+    }
+
+    /// Ends the logins of this process that are no longer valid ([`goes_on`]). Checks only the users that `changed` selects.
+    pub(in crate::token) fn end_logins(&self, store: &Store, changed: impl Fn(Id) -> bool) -> Result<()> {
+        let mut given = self.verifiers.read().given();
+        given.retain(|login| !login.ended() && changed(login.user));
+        // A hundred threads that log in at once have a hundred logins of one user.
+        let users: BTreeSet<Id> = given.iter().map(|login| login.user).collect();
+        for id in users {
+            let (user, logouts) = (store.user(id)?, client::logouts_of(store, id)?);
+            for login in given.iter().filter(|login| login.user == id) {
+                match &user {
+                    Some(user) if goes_on(user, logouts, login) => {
+                        login.earlier.follow(user.earlier_keys.clone())
+                    }
+                    _ => login.end(),
+                }
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,159 @@
+//! A user's first password of their own, and the new keys that come with it: nobody else ever had them.
+//!
+//! Whoever gave a user a password can, with the file and the seal key, have kept everything that follows from it: the
+//! user keys, and every data key that these open. So the first password that the user chooses brings new user keys, in
+//! the same transaction. The user's own objects get new data keys. The data keys of what others share with the user are
+//! encrypted for the new keys, and marked: the owner's next change of such an object gives it a new data key, too.
+//!
+//! With reset policy `keeps`, a user does not have the reset key. They encrypt their new keys for its public half,
+//! which is in the token's own record.
+
+use crate::audit::Note;
+use crate::store::{BodyKey, Change, Header, Kind, ReadRecords};
+use crate::token::Login;
+use crate::token::objects::sharing::{self, lost_term, moved_term};
+use crate::token::objects::trusted;
+use crate::token::records::login::open_data_key;
+use crate::token::records::resets::Part;
+use crate::token::records::user::User;
+use crate::token::records::user_keys::{UserKeys, give_data_key};
+use crate::token::resets::reset_key::{self, ResetKey};
+use crate::token::resets::{approvals, shareholders};
+use std::sync::Arc;
+use strongroom_base::error::{Error, Result, succeeds};
+use strongroom_model::Id;
+use strongroom_model::config::ResetPolicy;
+use strongroom_model::object::Object;
+use strongroom_model::token::Role;
+
+/// Whether another person gave the user's password. For an officer with policy `quorum`, their part in resets says so.
+pub fn is_given(policy: ResetPolicy, user: &User) -> bool {
+    match (policy, user.role) {
+        (ResetPolicy::Quorum { .. }, Role::Officer) => user.part == Part::Given,
+        _ => user.given,
+    }
+}
+
+/// What a password of the user's own brings with it. If another person gave the last one, or if the user's logins are to
+/// end: new keys, and the way back to them that the reset policy wants. Where that way cannot be provided, the keys stay
+/// and the password counts as given. `ActionProhibited` if the logins were to end then.
+pub fn own_password(
+    change: &mut Change<'_>,
+    policy: ResetPolicy,
+    user: &mut User,
+    login: &Login,
+    end_logins: bool,
+) -> Result<Option<UserKeys>> {
+    let given = is_given(policy, user);
+    let renews = given || end_logins;
+    let keys = if renews { UserKeys::random()? } else { login.keys.clone() };
+    let provided = match (policy, user.role) {
+        (ResetPolicy::Keeps, _) if renews => keep(change, user, login, &keys)?,
+        // The user came back from a backup whose reset key nobody has any more.
+        (ResetPolicy::Keeps, Role::User) if user.keys_for_reset.is_empty() => {
+            succeeds(|| reset_key::keep_by_public_half(change, user, &keys))
+        }
+        (ResetPolicy::Quorum { threshold }, Role::User) => {
+            match approvals::deal(change, user, &keys, threshold) {
+                Ok(()) => true,
+                // Too few officers with shares are no reason to refuse a new password.
+                Err(Error::ActionProhibited) if !end_logins => false,
+                Err(error) => return Err(error),
+            }
+        }
+        (ResetPolicy::Quorum { threshold }, Role::Officer) if given => {
+            user.part = shareholders::part_of_own_password(change, threshold)?;
+            true
+        }
+        _ => true,
+    };
+    if end_logins && !provided {
+        let why = "has no reset key that opens; a new password by another officer ends all logins";
+        return Err(approvals::refused(&user.name, why));
+    }
+    if !(renews && provided) {
+        return Ok(None);
+    }
+    user.given = false;
+    user.renew();
+    let holds_shares = !given && user.role == Role::Officer && matches!(policy, ResetPolicy::Quorum { .. });
+    if change.member_id().is_some() || holds_shares {
+        // Another host may encrypt for the old keys until it receives this change. An officer's shares of users' reset
+        // keys are encrypted for them until these users get another password.
+        let earlier = user.earlier_keys.open(login.user, &login.keys);
+        user.earlier_keys.renew(login.user, (&login.keys, &earlier), &keys.public)?;
+    }
+    Ok(Some(keys))
+}
+
+/// Provides for resets with policy `keeps`. Answers false when an officer's reset key does not open.
+fn keep(change: &mut Change<'_>, user: &mut User, login: &Login, keys: &UserKeys) -> Result<bool> {
+    if user.role == Role::Officer {
+        let Some(secret) = login.take_reset_key(user) else {
+            log::warn!("{} has no reset key that opens, and keeps the keys of before", user.name);
+            return Ok(false);
+        };
+        ResetKey { secret, which: user.reset_which }.give(user, &keys.public)?;
+        return Ok(true);
+    }
+    reset_key::keep_by_public_half(change, user, keys)?;
+    Ok(true)
+}
+
+/// How many objects were moved to new keys.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Moved {
+    pub own: usize,
+    pub shared: usize,
+}
+
+impl Moved {
+    /// Adds to an entry of the audit log that the user got new keys.
+    pub fn noted_in(&self, note: Note) -> Note {
+        note.detail("keys", "renewed").detail("objects", self.own).detail("shares", self.shared)
+    }
+}
+
+/// Moves everything that a user's old keys open to the new ones; the user's record has these already. `DeviceError`
+/// when something is damaged: then nothing is changed, because nobody could open it later. With `may_wait`, objects
+/// that are encrypted for keys this host does not know wait for these keys.
+pub fn move_objects(change: &mut Change<'_>, old: &Login, new: &Arc<Login>, may_wait: bool) -> Result<Moved> {
+    let mut moved = Moved::default();
+    for id in change.held_by(old.user)? {
+        match move_object(change, old, new, id, &mut moved) {
+            Err(Error::DeviceError) if may_wait => {}
+            other => other?,
+        }
+    }
+    Ok(moved)
+}
+
+/// Moves one object from the keys of `old` to those of `new`.
+pub fn move_object(
+    change: &mut Change<'_>,
+    old: &Login,
+    new: &Arc<Login>,
+    id: Id,
+    moved: &mut Moved,
+) -> Result<()> {
+    let me = old.user;
+    let (Some(record), Some(wrapped)) = (change.load(Kind::Object, id)?, change.load_key(id, me)?) else {
+        return Ok(());
+    };
+    let data_key = open_data_key(old, id, &wrapped)?;
+    if record.header.owner == me {
+        let object = Object::decode(&change.open_body(&record, BodyKey::Data(&data_key))?)?;
+        let object = trusted::seen(change, &record.header, object)?;
+        let next = Header { version: record.header.version + 1, ..record.header };
+        sharing::reseal(change, new, next, &object)?;
+        moved.own += 1;
+    } else {
+        change.remove_key(id, me)?;
+        // Others shared it, and that stays visible.
+        change.put_key(id, me, &give_data_key(&new.keys.public, id, me, &data_key)?)?;
+        let terms = [lost_term(), moved_term(me, &new.keys.public)];
+        change.add_terms(id, record.header.owner, &terms)?;
+        moved.shared += 1;
+    }
+    Ok(())
+}

@@ -1,0 +1,375 @@
+//! What officers do: make the token and its users, set passwords, rename users, end locks.
+
+use crate::audit::{Event, Note};
+use crate::store::{BodyKey, Change, Header, Kind, ReadRecords, Store};
+use crate::token::objects::sharing::take_all;
+use crate::token::people::{LocalFailures, new_keys};
+use crate::token::policy::{self, Operation};
+use crate::token::records::login::still_good;
+use crate::token::records::resets::Part;
+use crate::token::records::token::{ReadOwnRecord, token_fields};
+use crate::token::records::user::{AUDIT_KEY, ReadUsers, User, nobody};
+use crate::token::records::user_keys::{Stretch, UserKeys};
+use crate::token::records::{client, host};
+use crate::token::resets::reset_key::{self, ResetKey, reset_key};
+use crate::token::resets::{approvals, shareholders};
+use crate::token::transaction::Durable;
+use crate::token::{Access, Login, MAX_PIN_LENGTH, Token};
+use std::sync::Arc;
+use strongroom_base::error::{Error, Result};
+use strongroom_base::format::hex;
+use strongroom_crypto::Secret;
+use strongroom_crypto::ed25519::PrivateKey;
+use strongroom_model::Id;
+use strongroom_model::config::ResetPolicy;
+use strongroom_model::object::Value;
+use strongroom_model::token::Role;
+
+const LONGEST_NAME: usize = 64;
+
+pub fn check_name(name: &str) -> Result<()> {
+    let fine = |c: char| c.is_ascii_alphanumeric() || "._-@".contains(c);
+    if name.is_empty() || name.len() > LONGEST_NAME || !name.chars().all(fine) {
+        return Err(Error::ArgumentsBad.because("a user's name is 1 to 64 of letters, digits and . _ - @"));
+    }
+    if Id::named(name.as_bytes()).is_some() {
+        return Err(Error::ArgumentsBad.because("a user's name is no id"));
+    }
+    if name == host::NAME { Err(nobody(name)) } else { Ok(()) }
+}
+
+fn name_is_taken(name: &str) -> Error {
+    Error::ArgumentsBad.because(format_args!("there is a user {name} already"))
+}
+
+/// A password that an officer sets, already stretched.
+struct NewPassword {
+    stretch: Stretch,
+    kek: Secret,
+    policy: ResetPolicy,
+    /// With policy `keeps`: the token's reset key.
+    reset: Option<ResetKey>,
+}
+
+/// A user who is there already and gets another password.
+#[derive(Clone, Copy)]
+struct Present {
+    end_logins: bool,
+}
+
+impl NewPassword {
+    /// Sets the password in a user's record, with these keys, and provides for the next reset.
+    fn set(&self, change: &mut Change<'_>, user: &mut User, keys: &UserKeys) -> Result<()> {
+        user.set_password(self.stretch, &self.kek, keys)?;
+        user.given = true;
+        match (self.policy, user.role) {
+            (ResetPolicy::Keeps, role) => {
+                let reset = self.reset.as_ref().ok_or(Error::GeneralError)?;
+                if role == Role::Officer { reset.give(user, &keys.public) } else { reset.keep(user, keys) }
+            }
+            (ResetPolicy::Quorum { threshold }, Role::User) => approvals::deal(change, user, keys, threshold),
+            (ResetPolicy::Quorum { .. }, Role::Officer) => {
+                user.part = Part::Given;
+                Ok(())
+            }
+            (ResetPolicy::Quorum { .. }, Role::Appliance) | (ResetPolicy::Destroys, _) => Ok(()),
+        }
+    }
+
+    /// Sets the password, and gives the user new keys in place of those of `former`: that ends their logins. What the old
+    /// keys opened is encrypted for the new ones. Answers the entry for the audit log.
+    fn renew(&self, change: &mut Change<'_>, mut user: User, former: &Login) -> Result<Note> {
+        let keys = UserKeys::random()?;
+        let in_cluster = change.member_id().is_some();
+        let may_wait = in_cluster || !user.earlier_keys.unlinked.is_empty();
+        if in_cluster {
+            let earlier = user.earlier_keys.open(former.user, &former.keys);
+            user.earlier_keys.renew(former.user, (&former.keys, &earlier), &keys.public)?;
+        }
+        user.keys_for_reset.clear();
+        self.set(change, &mut user, &keys)?;
+        client::count_logout(change, former.user)?;
+        user.save(change)?;
+        let note = Note::of(Event::PasswordReset).user(user.person());
+        let logouts = client::logouts_of(change, former.user)?;
+        let next = Arc::new(Login::new(change.token_id(), user, keys).after_logouts(logouts));
+        Ok(new_keys::move_objects(change, former, &next, may_wait)?.noted_in(note))
+    }
+
+    /// The user with this name, if any. An officer loses their shares when another officer sets their password.
+    fn target(&self, change: &mut Change<'_>, name: &str) -> Result<Option<User>> {
+        let user = change.user_named(name)?;
+        let (Some(officer), ResetPolicy::Quorum { threshold }) =
+            (user.as_ref().filter(|user| user.role == Role::Officer), self.policy)
+        else {
+            return Ok(user);
+        };
+        shareholders::leave(change, officer, threshold)?;
+        change.user(officer.header.id)
+    }
+
+    /// The keys that an existing user goes on with, and the ids of objects that are destroyed. The user's own keys stay
+    /// if the reset policy keeps them. Otherwise the user gets new ones, and what the old ones opened is destroyed.
+    fn keys_of(&self, change: &mut Change<'_>, officer: &Login, user: &User) -> Result<(UserKeys, Vec<Id>)> {
+        let keys = match (self.policy, user.role, &self.reset) {
+            (ResetPolicy::Keeps, Role::User, _) if user.keys_for_reset.is_empty() => Err(approvals::refused(
+                &user.name,
+                "came back from a backup, and no officer can reset this password until the user has changed it",
+            )),
+            (ResetPolicy::Keeps, Role::User, Some(reset)) => reset.keys_of(user),
+            (ResetPolicy::Keeps, Role::User, None) => Err(Error::GeneralError),
+            (ResetPolicy::Quorum { threshold }, Role::User, _) => {
+                approvals::collect(officer, user, threshold)
+            }
+            // An officer owns nothing worth keeping.
+            (_, Role::Officer | Role::Appliance, _) | (ResetPolicy::Destroys, ..) => {
+                return Ok((UserKeys::random()?, take_all(change, user.header.id)?));
+            }
+        };
+        Ok((keys?, Vec::new()))
+    }
+}
+
+impl Token {
+    pub(in crate::token) fn check_password(&self, password: &[u8]) -> Result<()> {
+        let allowed = self.config.min_pin_length..=MAX_PIN_LENGTH;
+        if allowed.contains(&password.len()) { Ok(()) } else { Err(Error::PinLenRange) }
+    }
+
+    /// C_InitToken: as [`Token::initialize_with`], with the configured reset policy.
+    pub fn initialize(&self, pin: &[u8], label: &str) -> Result<()> {
+        self.initialize_with(pin, label, self.config.reset_policy)
+    }
+
+    /// Makes a new token with the officer `default_officer` and a reset policy. A present token needs that officer's
+    /// PIN (`PinIncorrect`, `PinLocked`) and loses everything. The new audit log begins with the last number and hash
+    /// of the old one.
+    pub fn initialize_with(&self, pin: &[u8], label: &str, policy: ResetPolicy) -> Result<()> {
+        let mut made = Note::of(Event::TokenInitialized);
+        if Store::exists(&self.config) {
+            let officer = self.authenticate(Role::Officer, Some(&self.config.default_officer), pin, None)?;
+            let former = self.store()?;
+            let tip = former.log()?.tip;
+            former.stop_reading_only();
+            made = made.by(Some(officer.person())).detail("former_token", former.token_id());
+            made = made.detail("former_sequence", tip.sequence).detail("former_hash", hex(&tip.hash));
+        }
+        self.check_password(pin)?;
+        check_name(&self.config.default_officer)?;
+        let stretch = Stretch::fresh(self.config.kdf)?;
+        let keys = UserKeys::random()?;
+        let reset = if policy == ResetPolicy::Keeps { Some(ResetKey::first()?) } else { None };
+        let audit_key = PrivateKey::generate()?;
+        let store = Store::create(&self.config, |change| {
+            let token = change.token_id();
+            let header = Header {
+                kind: Kind::Token,
+                id: token,
+                version: 1,
+                epoch: 1,
+                author: token,
+                owner: Id::NONE,
+                flags: 0,
+            };
+            let mut fields = token_fields(label, policy);
+            fields.set(AUDIT_KEY, Value::Secret(audit_key));
+            change.put(header, BodyKey::Seal, &fields.encode(), &[])?;
+            reset.as_ref().map_or(Ok(()), |reset| reset_key::tell(change, &reset.secret))?;
+            let mut officer = User::new(&self.config.default_officer, Role::Officer, token, stretch)?;
+            let kek = stretch.kek(pin, &change.pepper())?;
+            NewPassword { stretch, kek, policy, reset }.set(change, &mut officer, &keys)?;
+            // The first officer chose this password, so it does not count as given.
+            (officer.part, officer.given) = (Part::Holds, false);
+            officer.save(change)?;
+            let host = host::make(change)?;
+            change.enter(made.detail("appliance", host.fingerprint()))?;
+            change.enter(Note::of(Event::UserCreated).user(officer.person()))
+        })?;
+        self.replace_store(Some(Arc::new(store)));
+        Ok(())
+    }
+
+    /// The officer behind an access. Errors of the policy, and `SessionReadOnly`.
+    pub(in crate::token) fn officer<'a>(access: Access<'a>, operation: Operation) -> Result<&'a Arc<Login>> {
+        policy::may_manage(access, operation)?;
+        access.login.ok_or(Error::UserNotLoggedIn)
+    }
+
+    /// Gives the token another label; needs an officer. Programs that look for the token by its label have to be told.
+    pub fn rename(&self, access: Access<'_>, label: &str) -> Result<()> {
+        let officer = Self::officer(access, Operation::ManageUsers)?;
+        let store = self.store()?;
+        let note = Note::of(Event::TokenRenamed).detail("from", store.label()?).detail("label", label);
+        self.write(&store, Durable::AsConfigured, |change| {
+            still_good(change, officer)?;
+            change.set_label(label)?;
+            change.audit(Some(officer), note)
+        })
+    }
+
+    /// C_InitPIN: makes the slot's default user, or resets that user's password and lock. `user:password` resets the
+    /// user with that name.
+    pub fn init_pin(&self, access: Access<'_>, pin: &[u8]) -> Result<()> {
+        let officer = Self::officer(access, Operation::ManageUsers)?;
+        let store = self.store()?;
+        let (user, password) = self.named_in(&store, pin)?;
+        let user = match user.filter(|user| user.role == Role::User) {
+            Some(user) => Some(user),
+            None => store.user_named(&self.config.default_user)?,
+        };
+        let name = user.as_ref().map_or_else(|| self.config.default_user.clone(), |user| user.name.clone());
+        let present = user.is_some().then_some(Present { end_logins: false });
+        self.set_user(&store, officer, &name, Role::User, present, password).map(drop)
+    }
+
+    /// An officer makes a new user. `ArgumentsBad` for a name that is taken or not allowed: names have 1 to 64 letters,
+    /// digits, `.`, `_`, `-`, `@`.
+    pub fn create_user(&self, access: Access<'_>, name: &str, role: Role, password: &[u8]) -> Result<Id> {
+        let officer = Self::officer(access, Operation::ManageUsers)?;
+        self.set_user(&*self.store()?, officer, name, role, None, password)
+    }
+
+    /// An officer gives a user a new password, which also ends a lock. The reset policy decides what becomes of the
+    /// user's private objects. With `quorum`, only the officer who asked for the reset can finish it
+    /// (`ActionProhibited` before enough others approved).
+    pub fn reset_password(&self, access: Access<'_>, name: &str, password: &[u8]) -> Result<()> {
+        self.give_password(access, name, password, false).map(drop)
+    }
+
+    /// As `reset_password`, and with `end_logins` the user is logged out everywhere. Answers whether they are: an officer
+    /// always is, a user whom an officer had locked, and with policy `destroys` everybody.
+    pub fn give_password(
+        &self,
+        access: Access<'_>,
+        name: &str,
+        password: &[u8],
+        end_logins: bool,
+    ) -> Result<bool> {
+        let officer = Self::officer(access, Operation::ManageUsers)?;
+        let store = self.store()?;
+        let before = store.user_named(name)?.ok_or_else(|| nobody(name))?;
+        let present = Present { end_logins };
+        let id = self.set_user(&store, officer, name, before.role, Some(present), password)?;
+        Ok(before.is_barred() || store.user(id)?.is_none_or(|user| user.public != before.public))
+    }
+
+    /// Makes a user, or gives a present one a new password.
+    fn set_user(
+        &self,
+        store: &Store,
+        officer: &Arc<Login>,
+        name: &str,
+        role: Role,
+        present: Option<Present>,
+        password: &[u8],
+    ) -> Result<Id> {
+        if present.is_none() {
+            check_name(name)?;
+        }
+        self.check_password(password)?;
+        let policy = store.reset_policy()?;
+        let stretch = Stretch::fresh(self.config.kdf)?;
+        let kek = stretch.kek(password, &store.pepper())?;
+        let event = if present.is_some() { Event::PasswordReset } else { Event::UserCreated };
+        self.write(store, Durable::AsConfigured, |change| {
+            still_good(change, officer)?;
+            // Read inside the transaction: another officer's deletion may have changed it.
+            let reset = match policy {
+                ResetPolicy::Keeps => Some(reset_key(change, officer)?),
+                _ => None,
+            };
+            let new = NewPassword { stretch, kek, policy, reset };
+            let (mut user, (keys, destroyed)) = match (new.target(change, name)?, present.is_some()) {
+                (Some(user), true) if user.role == role => {
+                    let keys = new.keys_of(change, officer, &user)?;
+                    (user, keys)
+                }
+                (None, false) => {
+                    (User::new(name, role, change.token_id(), stretch)?, (UserKeys::random()?, Vec::new()))
+                }
+                (None, true) => return Err(nobody(name)),
+                (Some(_), _) => {
+                    return Err(name_is_taken(name));
+                }
+            };
+            let keeps = present.is_some() && keys.public == user.public;
+            // Other keys wait for the user's, and nothing proves that the present ones are.
+            let in_doubt = !user.earlier_keys.unlinked.is_empty() && !user.is_proved_by(new.reset.as_slice());
+            if keeps && (in_doubt || present.is_some_and(|present| present.end_logins)) {
+                let former = Login::new(change.token_id(), user.clone(), keys);
+                let note = new.renew(change, user, &former)?;
+                change.audit(Some(officer), note)?;
+                return Ok(former.user);
+            }
+            if present.is_some() && !keeps {
+                client::count_logout(change, user.header.id)?;
+                // The new keys do not open what was encrypted for the old ones.
+                user.former_reset_keys.clear();
+                user.reset_key.clear();
+                if change.member_id().is_some() {
+                    let former = user.public;
+                    user.earlier_keys.give_up(&former, &keys.public);
+                }
+            }
+            new.set(change, &mut user, &keys)?;
+            user.save(change)?;
+            let note = Note::of(event).user(user.person());
+            change.audit(Some(officer), destroyed.iter().fold(note, |note, id| note.object(id)))?;
+            Ok(user.header.id)
+        })
+    }
+
+    /// Gives a user another name; password and keys stay. `ArgumentsBad` when there is no such user, or when the name
+    /// is taken.
+    pub fn rename_user(&self, access: Access<'_>, former: &str, name: &str) -> Result<()> {
+        let officer = Self::officer(access, Operation::ManageUsers)?;
+        check_name(name)?;
+        self.write(&*self.store()?, Durable::AsConfigured, |change| {
+            still_good(change, officer)?;
+            let mut user = change.user_named(former)?.ok_or_else(|| nobody(former))?;
+            if change.user_named(name)?.is_some() {
+                return Err(name_is_taken(name));
+            }
+            let former = std::mem::replace(&mut user.name, name.to_owned());
+            user.save(change)?;
+            let note = Note::of(Event::UserRenamed).user(user.person());
+            change.audit(Some(officer), note.detail("former", former))
+        })
+    }
+
+    /// Locks a user until an officer ends that, and ends their logins in all programs and on all hosts. Password and keys
+    /// stay. Officers cannot lock themselves (`ActionProhibited`), so one officer always stays.
+    pub fn lock_user(&self, access: Access<'_>, name: &str) -> Result<()> {
+        let officer = Self::officer(access, Operation::ManageUsers)?;
+        let store = self.store()?;
+        let id = self.write(&store, Durable::AsConfigured, |change| {
+            still_good(change, officer)?;
+            let mut user = change.user_named(name)?.ok_or_else(|| nobody(name))?;
+            if user.header.id == officer.user {
+                return Err(Error::ActionProhibited.because("an officer is locked by another officer"));
+            }
+            client::count_logout(change, user.header.id)?;
+            user.bar();
+            user.save(change)?;
+            change.audit(Some(officer), Note::of(Event::Locked).user(user.person()))?;
+            Ok(user.header.id)
+        })?;
+        self.tidy_kept(Some(id));
+        // The user is locked, whatever this returns: the next look at the file sees it, too.
+        let _ = self.look(&store);
+        Ok(())
+    }
+
+    /// Ends a user's lock; the password stays. This costs no keys under any reset policy, unlike a new password.
+    pub fn unlock(&self, access: Access<'_>, name: &str) -> Result<()> {
+        let officer = Self::officer(access, Operation::ManageUsers)?;
+        self.write(&*self.store()?, Durable::AsConfigured, |change| {
+            still_good(change, officer)?;
+            let mut user = change.user_named(name)?.ok_or_else(|| nobody(name))?;
+            user.unlock();
+            user.save(change)?;
+            LocalFailures::clear(change, user.header.id)?;
+            change.audit(Some(officer), Note::of(Event::Unlocked).user(user.person()))
+        })
+    }
+}

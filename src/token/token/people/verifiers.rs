@@ -1,0 +1,141 @@
+//! What a process remembers of passwords, so that only the first login of a user pays for Argon2id.
+
+use crate::token::people::failures::{FailureCounter, Source};
+use crate::token::people::login_audit::RecentEntries;
+use crate::token::records::login::Login;
+use crate::token::records::user::{FailureTag, User};
+use crate::token::records::user_keys::{self, Stretch, UserKeys};
+use std::collections::{HashMap, VecDeque};
+use std::sync::{Arc, Weak};
+use strongroom_base::error::Result;
+use strongroom_crypto::Secret;
+use strongroom_crypto::hash::Hmac;
+use strongroom_model::Id;
+
+/// How many wrong passwords are remembered for each user.
+const MAX_WRONG_PASSWORDS: usize = 8;
+
+/// Remembers right passwords: for each user the KEK, with the credential version that the KEK belongs to. The KEK is
+/// encrypted under a key made from the password and a random key of this process.
+#[derive(Default)]
+pub struct Verifiers {
+    process: Option<Secret>,
+    known: HashMap<Id, (u64, Vec<u8>)>,
+    /// The same for the latest wrong passwords, so that a retry loop with a stale PIN costs no Argon2id.
+    wrong: HashMap<Id, VecDeque<(Stretch, Vec<u8>)>>,
+    /// For each user their encrypted keys and the public half, which turned out to belong together.
+    proved: HashMap<Id, (Vec<u8>, [u8; 32])>,
+    given: Vec<Weak<Login>>,
+    /// Wrong passwords that could not be counted in the file yet.
+    unwritten: HashMap<UnwrittenKey, Vec<FailureTag>>,
+    /// Each user's logout counter, with the version of the file in which it was read.
+    pub(super) logouts: HashMap<Id, (i64, u64)>,
+    pub(super) recent: RecentEntries,
+}
+
+/// A user, the strictness of their record, and the source of the attempts. An unlock or a new password changes the strictness,
+/// so earlier failures no longer count.
+type UnwrittenKey = (Id, u32, Option<Source>);
+
+fn unwritten_key(counter: &FailureCounter) -> UnwrittenKey {
+    (counter.user.header.id, counter.user.header.strictness(), counter.source())
+}
+
+impl Verifiers {
+    /// Forgets all passwords. Logins stay known, so that they can still be ended.
+    pub fn forget(&mut self) {
+        *self = Verifiers { given: std::mem::take(&mut self.given), ..Verifiers::default() };
+    }
+
+    fn key(process: &Secret, user: Id, password: &[u8]) -> Secret {
+        Secret::from(&Hmac::sha256(process, &[&user.0, password])[..])
+    }
+
+    /// The KEK, if this very password was proved before and the user got no other one since.
+    pub(in crate::token) fn recall(&self, user: &User, password: &[u8]) -> Option<Secret> {
+        let (credential, sealed) = self.known.get(&user.header.id)?;
+        if *credential != user.credential {
+            return None;
+        }
+        let key = Self::key(self.process.as_ref()?, user.header.id, password);
+        user_keys::unwrap(&key, b"verifier", sealed).ok()
+    }
+
+    /// The KEK of a password that was wrong for the user's present salt and cost.
+    pub(in crate::token) fn recall_wrong(&self, user: &User, password: &[u8]) -> Option<Secret> {
+        let key = Self::key(self.process.as_ref()?, user.header.id, password);
+        let mut current = self.wrong.get(&user.header.id)?.iter().filter(|one| one.0 == user.stretch);
+        current.find_map(|(_, sealed)| user_keys::unwrap(&key, b"verifier", sealed).ok())
+    }
+
+    /// Remembers a right password. Answers whether it is the first one of this credential version.
+    pub(in crate::token) fn remember(&mut self, user: &User, password: &[u8], kek: &Secret) -> Result<bool> {
+        let sealed = self.seal(user, password, kek)?;
+        let before = self.known.insert(user.header.id, (user.credential, sealed));
+        Ok(before.is_none_or(|(credential, _)| credential != user.credential))
+    }
+
+    pub(in crate::token) fn remember_wrong(
+        &mut self,
+        user: &User,
+        password: &[u8],
+        kek: &Secret,
+    ) -> Result<()> {
+        let sealed = self.seal(user, password, kek)?;
+        let wrong = self.wrong.entry(user.header.id).or_default();
+        wrong.push_front((user.stretch, sealed));
+        wrong.truncate(MAX_WRONG_PASSWORDS);
+        Ok(())
+    }
+
+    fn seal(&mut self, user: &User, password: &[u8], kek: &Secret) -> Result<Vec<u8>> {
+        let process = match &mut self.process {
+            Some(process) => process,
+            none => none.insert(Secret::random(32)?),
+        };
+        user_keys::wrap(&Self::key(process, user.header.id, password), b"verifier", kek)
+    }
+
+    /// The user's keys, opened by the right password.
+    pub(in crate::token) fn open(&self, user: &User, kek: &Secret) -> Result<UserKeys> {
+        match self.proved.get(&user.header.id) {
+            Some((wrapped, public)) if *wrapped == user.keys && *public == user.public => {
+                UserKeys::unwrap_again(kek, wrapped, *public)
+            }
+            _ => UserKeys::unwrap(kek, &user.keys).and_then(|keys| keys.with(&user.public)),
+        }
+    }
+
+    /// Remembers that a user's encrypted keys and the public half in their record belong together.
+    pub(in crate::token) fn has_opened(&mut self, user: &User) {
+        self.proved.insert(user.header.id, (user.keys.clone(), user.public));
+    }
+
+    /// The logins that are still in use.
+    pub fn given(&self) -> Vec<Arc<Login>> {
+        self.given.iter().filter_map(Weak::upgrade).collect()
+    }
+
+    pub(in crate::token) fn give(&mut self, login: &Arc<Login>) {
+        self.given.retain(|given| given.strong_count() > 0);
+        self.given.push(Arc::downgrade(login));
+    }
+
+    /// Takes out the wrong passwords that are still to be counted in the file.
+    pub(super) fn take_unwritten(&mut self, counter: &FailureCounter) -> Vec<FailureTag> {
+        self.unwritten.remove(&unwritten_key(counter)).unwrap_or_default()
+    }
+
+    pub(super) fn add_unwritten(
+        &mut self,
+        counter: &FailureCounter,
+        tags: impl IntoIterator<Item = FailureTag>,
+    ) {
+        for tag in tags.into_iter().filter(|tag| !counter.has_counted(*tag)) {
+            let unwritten = self.unwritten.entry(unwritten_key(counter)).or_default();
+            if !unwritten.contains(&tag) {
+                unwritten.push(tag);
+            }
+        }
+    }
+}

@@ -1,0 +1,362 @@
+//! Who may do what: the one table. The rooms above decide no permissions.
+//!
+//! For some operations on some targets, a row has the answer for each kind of caller. What the objects themselves
+//! forbid (CKA_DESTROYABLE, CKA_SIGN and the like) comes on top. To add an operation: a name in [`Operation`], its
+//! rows, and a call of [`may`] where it is done.
+
+pub mod attacks;
+pub mod defaults;
+#[cfg(test)]
+mod page;
+
+use super::records::object::Opened;
+use super::{Access, Login, Role};
+use cryptoki_sys::*;
+use std::sync::Arc;
+use strongroom_base::error::{Error, Result};
+use strongroom_model::Id;
+use strongroom_model::mechanism::Key;
+use strongroom_model::object::Object;
+use strongroom_model::object::attribute::CKA_STRONGROOM_OWNER;
+use strongroom_model::object::template::Asker;
+
+/// What a caller is to an object.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Who {
+    Nobody,
+    /// A CU, for objects that they make or own, for session objects, and for objects without an owner.
+    User,
+    /// A CU with whom the owner shares the object.
+    Sharer,
+    /// A CU, for an object that another user owns and everybody may see.
+    Stranger,
+    Officer,
+    /// AU: the host itself.
+    Appliance,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Operation {
+    /// Find it, read its attributes.
+    See,
+    /// Sign, decrypt, unwrap, derive with a private or secret key.
+    UseSecret,
+    /// Verify, encrypt, wrap with a public key.
+    UsePublic,
+    /// Read key material that the key does not hide, digest it.
+    Reveal,
+    /// Wrap it: it leaves the token.
+    Export,
+    Make,
+    Change,
+    Copy,
+    Destroy,
+    /// Suspend and resume its use.
+    Suspend,
+    /// Put a new version in its place.
+    Rotate,
+    /// Share and unshare it, and know with whom.
+    Share,
+    /// Give it to another owner.
+    Transfer,
+    /// Copy it to a clone of the token, or accept the copy there.
+    Replicate,
+    /// Trust a key without seeing it, so that keys which need a trusted one may leave under it.
+    Trust,
+    /// Make users, set their passwords, delete them; approve resets.
+    ManageUsers,
+    /// Found a cluster, let hosts join it.
+    ManageMembers,
+    /// Read the audit log. Only officers may: in AWS CloudHSM, too, users do not see the log.
+    ReadLog,
+    /// Make backups and schedules of them, remove old ones, restore over the present token.
+    Backup,
+    /// Remove old entries of the audit log that were exported.
+    PruneLog,
+    /// Compare the records with the digest over all of them.
+    CheckState,
+    /// Add, exchange and remove the seals that open the token's file.
+    ManageSeal,
+}
+
+/// What an operation is done to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Target {
+    SessionPublic,
+    SessionPrivate,
+    TokenPublic,
+    TokenPrivate,
+    /// The token itself.
+    Token,
+}
+
+use Operation::*;
+use Target::*;
+
+type Verdict = std::result::Result<(), Error>;
+
+struct Row {
+    operations: &'static [Operation],
+    targets: &'static [Target],
+    /// In the order of [`Who`].
+    verdicts: [Verdict; 6],
+}
+
+const fn row(operations: &'static [Operation], targets: &'static [Target], verdicts: [Verdict; 6]) -> Row {
+    Row { operations, targets, verdicts }
+}
+
+const YES: Verdict = Ok(());
+/// For this caller there is no such object.
+const GONE: Verdict = Err(Error::ObjectHandleInvalid);
+const LOGIN: Verdict = Err(Error::UserNotLoggedIn);
+const FORBIDDEN: Verdict = Err(Error::ActionProhibited);
+const NO_USE: Verdict = Err(Error::KeyFunctionNotPermitted);
+const SECRET: Verdict = Err(Error::AttributeSensitive);
+/// CKR_KEY_NOT_WRAPPABLE: the key is extractable, but not for this caller.
+const KEPT: Verdict = Err(Error::KeyNotWrappable);
+
+const PUBLIC: &[Target] = &[SessionPublic, TokenPublic];
+const PRIVATE: &[Target] = &[SessionPrivate, TokenPrivate];
+
+/// Ownership and sharing are as in AWS CloudHSM: officers manage people and touch no key. Sharers may derive from a
+/// key, too. But a derivation that copies its base key counts as [`Copy`] (`session/derive.rs`).
+#[rustfmt::skip]
+const TABLE: &[Row] = &[
+    //                                                  nobody  user  sharer     stranger   officer  appliance
+    row(&[See],                            PUBLIC,     [YES,    YES,  YES,       YES,       YES,     YES]),
+    row(&[UsePublic],                      PUBLIC,     [YES,    YES,  YES,       YES,       YES,     NO_USE]),
+    row(&[UseSecret],                      PUBLIC,     [YES,    YES,  YES,       YES,       NO_USE,  NO_USE]),
+    row(&[Reveal],                         PUBLIC,     [YES,    YES,  SECRET,    YES,       SECRET,  SECRET]),
+    row(&[Export],                         PUBLIC,     [YES,    YES,  KEPT,      YES,       KEPT,    KEPT]),
+    row(&[Copy],                           PUBLIC,     [YES,    YES,  FORBIDDEN, YES,       YES,     FORBIDDEN]),
+    row(&[Make, Change, Destroy, Suspend], &[SessionPublic],
+                                                       [YES,    YES,  FORBIDDEN, FORBIDDEN, YES,     FORBIDDEN]),
+    row(&[Make, Change, Destroy],  &[TokenPublic],     [LOGIN,  YES,  FORBIDDEN, FORBIDDEN, YES,     FORBIDDEN]),
+    row(&[See, UsePublic, UseSecret],      PRIVATE,    [GONE,   YES,  YES,       GONE,      GONE,    GONE]),
+    row(&[Reveal],                         PRIVATE,    [GONE,   YES,  SECRET,    GONE,      GONE,    GONE]),
+    row(&[Export],                         PRIVATE,    [GONE,   YES,  KEPT,      GONE,      GONE,    GONE]),
+    row(&[Copy, Change, Destroy, Suspend], PRIVATE,    [GONE,   YES,  FORBIDDEN, GONE,      GONE,    GONE]),
+    row(&[Make],                           PRIVATE,    [LOGIN,  YES,  YES,       YES,       LOGIN,   FORBIDDEN]),
+    row(&[Suspend],                &[TokenPublic],     [LOGIN,  YES,  FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN]),
+    row(&[Rotate],                 &[TokenPrivate],    [GONE,   YES,  FORBIDDEN, GONE,      GONE,    GONE]),
+    row(&[Rotate],                 &[TokenPublic],     [LOGIN,  YES,  FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN]),
+    // A session's key dies with its session: whoever wants another one makes it.
+    row(&[Rotate],  &[SessionPublic, SessionPrivate],
+                                            [FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN]),
+    row(&[Share],                  &[TokenPrivate],    [GONE,   YES,  FORBIDDEN, GONE,      GONE,    GONE]),
+    // Everybody sees a public object, and a session's object dies with its session: there is nothing to share.
+    row(&[Share],  &[SessionPublic, SessionPrivate, TokenPublic],
+                                            [FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN]),
+    row(&[Transfer],               &[TokenPrivate],    [GONE,   YES,  FORBIDDEN, GONE,      GONE,    GONE]),
+    row(&[Transfer],               &[TokenPublic],     [LOGIN,  YES,  FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN]),
+    row(&[Transfer],  &[SessionPublic, SessionPrivate],
+                                            [FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN]),
+    // The objects stay encrypted. An officer names an object that they do not see by its id.
+    row(&[Replicate],              &[TokenPrivate],    [GONE,   YES,  FORBIDDEN, GONE,      YES,     GONE]),
+    row(&[Replicate],              &[TokenPublic],     [LOGIN,  YES,  FORBIDDEN, FORBIDDEN, YES,     FORBIDDEN]),
+    row(&[Replicate],  &[SessionPublic, SessionPrivate],
+                                            [FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN]),
+    row(&[Trust],                  &[TokenPrivate],    [LOGIN,  LOGIN, LOGIN,    LOGIN,     YES,     FORBIDDEN]),
+    // An officer who sees an object trusts it by changing its attribute.
+    row(&[Trust],  &[SessionPublic, SessionPrivate, TokenPublic],
+                                            [FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN]),
+    row(&[ManageUsers, ManageMembers, ReadLog, PruneLog, ManageSeal, Backup], &[Token],
+                                            [LOGIN,  LOGIN, LOGIN,    LOGIN,     YES,     FORBIDDEN]),
+    row(&[CheckState],             &[Token],           [LOGIN,  YES,  YES,       YES,       YES,     YES]),
+];
+
+impl Operation {
+    /// Whether it writes. On the token, it then needs a read-write session.
+    const fn writes(self) -> bool {
+        matches!(
+            self,
+            Make | Change
+                | Destroy
+                | Suspend
+                | Rotate
+                | Share
+                | Transfer
+                | Replicate
+                | Trust
+                | ManageUsers
+                | ManageMembers
+                | PruneLog
+                | ManageSeal
+                | Backup
+        )
+    }
+}
+
+impl Target {
+    pub fn of(token: bool, private: bool) -> Target {
+        match (token, private) {
+            (false, false) => SessionPublic,
+            (false, true) => SessionPrivate,
+            (true, false) => TokenPublic,
+            (true, true) => TokenPrivate,
+        }
+    }
+}
+
+/// The rows of [`TABLE`] by operation and target. Each use of a key asks several times.
+static VERDICTS: [[[Verdict; 6]; Token as usize + 1]; ManageSeal as usize + 1] = {
+    let mut verdicts = [[[Err(Error::GeneralError); 6]; Token as usize + 1]; ManageSeal as usize + 1];
+    let mut rest = TABLE;
+    while let [row, after @ ..] = rest {
+        let mut operations = row.operations;
+        while let [operation, others @ ..] = operations {
+            let mut targets = row.targets;
+            while let [target, further @ ..] = targets {
+                verdicts[*operation as usize][*target as usize] = row.verdicts;
+                targets = further;
+            }
+            operations = others;
+        }
+        rest = after;
+    }
+    verdicts
+};
+
+fn verdict(who: Who, operation: Operation, target: Target) -> Verdict {
+    VERDICTS[operation as usize][target as usize][who as usize]
+}
+
+/// What the caller is, without regard to an object.
+fn who(login: Option<&Arc<Login>>) -> Who {
+    match login.filter(|login| !login.ended()).map(|login| login.role) {
+        None => Who::Nobody,
+        Some(Role::User) => Who::User,
+        Some(Role::Officer) => Who::Officer,
+        Some(Role::Appliance) => Who::Appliance,
+    }
+}
+
+/// What the caller is to an object in the token's file.
+fn who_to(login: Option<&Arc<Login>>, found: &Opened) -> Who {
+    let Some(login) = login.filter(|_| who(login) == Who::User) else { return who(login) };
+    if found.header.owner != Id::NONE {
+        return if found.header.owner == login.user { Who::User } else { Who::Sharer };
+    }
+    let owner = found.key.object().bytes(CKA_STRONGROOM_OWNER);
+    if owner.is_empty() || owner == login.user.0 { Who::User } else { Who::Stranger }
+}
+
+pub fn asker(login: Option<&Arc<Login>>) -> Asker {
+    match who(login) {
+        Who::Nobody | Who::Appliance => Asker::Public,
+        Who::Officer => Asker::Officer,
+        _ => Asker::User,
+    }
+}
+
+fn writable(access: Access<'_>, operation: Operation, target: Target) -> Result<()> {
+    let read_only = operation.writes() && !matches!(target, SessionPublic | SessionPrivate) && !access.write;
+    if read_only { Err(Error::SessionReadOnly) } else { Ok(()) }
+}
+
+/// Whether the caller may make such an object: `UserNotLoggedIn`, `SessionReadOnly`.
+pub fn may_make(access: Access<'_>, object: &Object) -> Result<()> {
+    let target = Target::of(object.is_token(), object.is_private());
+    verdict(who(access.login), Make, target)?;
+    writable(access, Make, target)
+}
+
+/// Whether the caller may do this to an object. Errors from the table, and `SessionReadOnly`. `found` is `None` for an
+/// object that is only in memory.
+pub fn may(access: Access<'_>, operation: Operation, key: &Key, found: Option<&Opened>) -> Result<()> {
+    let who = found.map_or_else(|| who(access.login), |found| who_to(access.login, found));
+    let target = Target::of(key.is_token(), key.is_private());
+    verdict(who, operation, target)?;
+    writable(access, operation, target)
+}
+
+/// Whether the caller may do this to a record that nobody opened. `owner`: its owner, or the maker of a public
+/// object.
+pub fn may_to_record(access: Access<'_>, operation: Operation, owner: Id, private: bool) -> Result<()> {
+    let who = match (who(access.login), access.login) {
+        (Who::User, Some(login)) if login.user != owner => Who::Stranger,
+        (who, _) => who,
+    };
+    let target = Target::of(true, private);
+    verdict(who, operation, target)?;
+    writable(access, operation, target)
+}
+
+/// Whether the caller may do this to the token or its users.
+pub fn may_manage(access: Access<'_>, operation: Operation) -> Result<()> {
+    verdict(who(access.login), operation, Token)?;
+    writable(access, operation, Token)
+}
+
+/// Whether the caller may see objects of this kind at all. Owners and sharers are checked separately.
+pub fn may_see(login: Option<&Arc<Login>>, token: bool, private: bool) -> bool {
+    verdict(who(login), See, Target::of(token, private)).is_ok()
+}
+
+/// The operation that a use of this key is.
+pub fn using(key: &Key) -> Operation {
+    if matches!(key.class(), CKO_PRIVATE_KEY | CKO_SECRET_KEY) { UseSecret } else { UsePublic }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_question_has_one_answer() {
+        let objects = [SessionPublic, SessionPrivate, TokenPublic, TokenPrivate];
+        let all = [
+            See, UseSecret, UsePublic, Reveal, Export, Make, Change, Copy, Destroy, Suspend, Rotate, Share,
+            Transfer, Replicate, Trust,
+        ];
+        let cells = all.iter().flat_map(|operation| objects.map(|target| (*operation, target)));
+        for (operation, target) in cells.chain(
+            [ManageUsers, ManageMembers, ReadLog, PruneLog, ManageSeal, CheckState, Backup]
+                .map(|operation| (operation, Token)),
+        ) {
+            let rows = TABLE.iter();
+            let rows =
+                rows.filter(|row| row.operations.contains(&operation) && row.targets.contains(&target));
+            assert_eq!(rows.count(), 1, "{operation:?} {target:?}");
+        }
+    }
+
+    #[test]
+    fn what_must_hold() {
+        for target in [SessionPrivate, TokenPrivate] {
+            for operation in
+                [See, UseSecret, UsePublic, Reveal, Export, Change, Copy, Destroy, Suspend, Rotate]
+            {
+                for who in [Who::Nobody, Who::Stranger, Who::Officer, Who::Appliance] {
+                    assert!(verdict(who, operation, target).is_err(), "{who:?} {operation:?}");
+                }
+            }
+        }
+        for operation in [UseSecret, Reveal, Export, Suspend, Rotate] {
+            assert!(verdict(Who::Officer, operation, TokenPublic).is_err(), "{operation:?}");
+        }
+        // The host reads basic information and checks digests. It uses no key and manages nobody.
+        for target in [SessionPublic, SessionPrivate, TokenPublic, TokenPrivate] {
+            let all = [
+                UseSecret, UsePublic, Reveal, Export, Make, Change, Copy, Destroy, Suspend, Rotate, Share,
+                Transfer, Replicate,
+            ];
+            for operation in all {
+                assert!(verdict(Who::Appliance, operation, target).is_err(), "{operation:?} {target:?}");
+            }
+        }
+        assert_eq!(verdict(Who::Appliance, ManageUsers, Token), FORBIDDEN);
+        assert_eq!(verdict(Who::Appliance, ReadLog, Token), FORBIDDEN);
+        assert_eq!(verdict(Who::Appliance, CheckState, Token), YES);
+        for operation in [Reveal, Export, Change, Copy, Destroy, Suspend, Rotate, Share, Transfer, Replicate]
+        {
+            assert!(verdict(Who::Sharer, operation, TokenPrivate).is_err(), "{operation:?}");
+        }
+        for who in [Who::Nobody, Who::User, Who::Sharer, Who::Stranger] {
+            assert_eq!(verdict(who, ManageUsers, Token), LOGIN);
+            assert_eq!(verdict(who, Backup, Token), LOGIN);
+            assert_eq!(verdict(who, ManageSeal, Token), LOGIN);
+        }
+    }
+}

@@ -1,0 +1,192 @@
+//! The kinds of keys, and all that a caller can ask for when it makes one. Each call that makes or changes a key is
+//! tried with every template here.
+//!
+//! Part of a test (`#[cfg(test)]`). To add a kind: a name in [`Kind`], and a line in each of its functions and in
+//! [`material`].
+
+use cryptoki_sys::*;
+use strongroom_model::mechanism::Material;
+use strongroom_model::object::{Template, Value};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Kind {
+    Aes256,
+    Aes128,
+    Generic,
+    /// 96 bytes: HMAC takes the digest in place of the key.
+    LongGeneric,
+    /// 32 bytes: two keys of 128 bits.
+    Xts,
+    Rsa,
+    RsaPublic,
+    Ec,
+    EcPublic,
+}
+
+use Kind::*;
+
+/// How much the search tries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Grid {
+    /// Uses in groups that go together.
+    Coarse,
+    /// Each use, each pair of uses, one use of each group, and whole groups. Also replaced keys, keys in parameters,
+    /// and templates without protection attributes.
+    Fine,
+}
+
+impl Kind {
+    /// The kinds whose values are secret.
+    pub const SECRET: [Kind; 7] = [Aes256, Aes128, Generic, LongGeneric, Xts, Rsa, Ec];
+
+    pub fn class_and_type(self) -> (u64, u64) {
+        match self {
+            Aes256 | Aes128 => (CKO_SECRET_KEY, CKK_AES),
+            Generic | LongGeneric => (CKO_SECRET_KEY, CKK_GENERIC_SECRET),
+            Xts => (CKO_SECRET_KEY, CKK_AES_XTS),
+            Rsa => (CKO_PRIVATE_KEY, CKK_RSA),
+            RsaPublic => (CKO_PUBLIC_KEY, CKK_RSA),
+            Ec => (CKO_PRIVATE_KEY, CKK_EC),
+            EcPublic => (CKO_PUBLIC_KEY, CKK_EC),
+        }
+    }
+
+    /// The kinds as which the same bytes can be unwrapped or derived.
+    pub fn twins(self) -> &'static [Kind] {
+        match self {
+            Aes256 | Generic | Xts => &[Aes256, Generic, Xts],
+            Aes128 => &[Aes128],
+            LongGeneric => &[LongGeneric],
+            Rsa => &[Rsa],
+            Ec => &[Ec],
+            RsaPublic | EcPublic => &[],
+        }
+    }
+
+    pub fn public_half(self) -> Option<Kind> {
+        match self {
+            Rsa => Some(RsaPublic),
+            Ec => Some(EcPublic),
+            _ => None,
+        }
+    }
+
+    fn is_public(self) -> bool {
+        matches!(self, RsaPublic | EcPublic)
+    }
+
+    /// The uses that a caller chooses, in groups that go together.
+    fn groups(self) -> &'static [&'static [u64]] {
+        const DATA: &[u64] = &[CKA_ENCRYPT, CKA_DECRYPT, CKA_SIGN, CKA_VERIFY];
+        const KEYS: &[u64] = &[CKA_WRAP, CKA_UNWRAP];
+        match self {
+            Aes128 => &[KEYS, DATA],
+            Aes256 => &[KEYS, DATA, &[CKA_DERIVE]],
+            Generic | LongGeneric => &[&[CKA_SIGN, CKA_VERIFY], &[CKA_DERIVE]],
+            Xts => &[&[CKA_ENCRYPT, CKA_DECRYPT]],
+            Rsa => &[&[CKA_DECRYPT], &[CKA_SIGN], &[CKA_UNWRAP]],
+            Ec => &[&[CKA_DERIVE], &[CKA_UNWRAP]],
+            RsaPublic | EcPublic => &[&[CKA_WRAP]],
+        }
+    }
+
+    /// The sets of uses that the search tries, among all uses of the kind.
+    fn choices(self, grid: Grid) -> Vec<Vec<(u64, bool)>> {
+        let groups = self.groups();
+        let all = groups.concat();
+        let has = |chosen: u32, usage: &u64| {
+            all.iter().position(|one| one == usage).is_some_and(|place| chosen >> place & 1 == 1)
+        };
+        let is_tried = |chosen: &u32| {
+            let of = |group: &&[u64]| group.iter().filter(|usage| has(*chosen, usage)).count();
+            let whole = groups.iter().all(|group| of(group) == 0 || of(group) == group.len());
+            let single = grid == Grid::Fine && matches!(self, Aes256 | Generic);
+            whole || single && (chosen.count_ones() <= 2 || groups.iter().all(|group| of(group) <= 1))
+        };
+        let choice = |chosen| all.iter().map(|usage| (*usage, has(chosen, usage))).collect();
+        (0..1 << all.len()).filter(is_tried).map(choice).collect()
+    }
+}
+
+/// All protection that a caller may ask for: CKA_SENSITIVE, CKA_EXTRACTABLE, CKA_WRAP_WITH_TRUSTED. Only the fine grid
+/// has the last two.
+const PROTECTION: [[bool; 3]; 6] = [
+    [true, false, false],
+    [true, true, false],
+    [true, true, true],
+    [false, true, false],
+    [false, false, false],
+    [false, true, true],
+];
+
+fn protections(kind: Kind, grid: Grid) -> Vec<Template> {
+    let said = |values: &[bool; 3]| {
+        let kinds = [CKA_SENSITIVE, CKA_EXTRACTABLE, CKA_WRAP_WITH_TRUSTED];
+        kinds.into_iter().zip(values.map(Value::Bool)).collect()
+    };
+    match grid {
+        _ if kind.is_public() => vec![vec![]],
+        Grid::Coarse => PROTECTION[..4].iter().map(said).collect(),
+        Grid::Fine => PROTECTION.iter().map(said).chain([vec![]]).collect(),
+    }
+}
+
+/// What owners demand by templates and lists, besides the flags: that a key unwrapped under this one only derives and
+/// never leaves, or that it can be read; that a derived key can be read; and that a key serves HKDF alone.
+fn owners_words(kind: Kind, uses: &[u64], grid: Grid) -> Vec<Template> {
+    let mut words = vec![vec![]];
+    let flags = |flags: &[(u64, bool)]| {
+        Value::Template(flags.iter().map(|(kind, flag)| (*kind, Value::Bool(*flag))).collect())
+    };
+    let open = || flags(&[(CKA_SENSITIVE, false), (CKA_EXTRACTABLE, true)]);
+    if kind == Aes256 && uses == [CKA_WRAP, CKA_UNWRAP] {
+        let ruled_out =
+            [CKA_ENCRYPT, CKA_DECRYPT, CKA_SIGN, CKA_VERIFY, CKA_WRAP, CKA_UNWRAP, CKA_EXTRACTABLE];
+        words.push(vec![(CKA_UNWRAP_TEMPLATE, flags(&ruled_out.map(|usage| (usage, false))))]);
+        if grid == Grid::Fine {
+            words.push(vec![(CKA_UNWRAP_TEMPLATE, open())]);
+        }
+    }
+    if kind == Aes256 && uses == [CKA_DERIVE] && grid == Grid::Fine {
+        words.push(vec![(CKA_DERIVE_TEMPLATE, open())]);
+    }
+    if uses == [CKA_SIGN, CKA_VERIFY, CKA_DERIVE] {
+        words.push(vec![(CKA_ALLOWED_MECHANISMS, Value::Mechanisms(vec![CKM_HKDF_DERIVE]))]);
+    }
+    words
+}
+
+/// All templates that a caller can use for a key of this kind.
+pub fn templates(kind: Kind, grid: Grid) -> Vec<Template> {
+    let mut all = Vec::new();
+    for protection in protections(kind, grid) {
+        for choice in kind.choices(grid) {
+            let uses: Vec<_> = choice.iter().filter(|(_, has)| *has).map(|(usage, _)| *usage).collect();
+            let flags = choice.iter().map(|(usage, has)| (*usage, Value::Bool(*has)));
+            let one: Template = protection.iter().cloned().chain(flags).collect();
+            all.extend(
+                owners_words(kind, &uses, grid).into_iter().map(|words| [one.clone(), words].concat()),
+            );
+        }
+    }
+    all
+}
+
+/// The attributes that a mechanism adds to a key of this kind.
+pub fn material(kind: Kind) -> Material {
+    let secret = |length: usize| {
+        vec![(CKA_VALUE, Value::Secret(vec![7; length].into())), (CKA_VALUE_LEN, Value::Ulong(length as u64))]
+    };
+    let (modulus, exponent) =
+        ((CKA_MODULUS, Value::Bytes(vec![0xc5; 384])), (CKA_PUBLIC_EXPONENT, Value::Bytes(vec![1, 0, 1])));
+    let curve = (CKA_EC_PARAMS, Value::Bytes(vec![6, 5, 0x2b, 0x81, 4, 0, 0x23]));
+    match kind {
+        Aes256 | Generic | Xts => secret(32),
+        Aes128 => secret(16),
+        LongGeneric => secret(96),
+        Rsa => vec![modulus, exponent, (CKA_PRIVATE_EXPONENT, Value::Secret(vec![0x77; 384].into()))],
+        RsaPublic => vec![modulus, exponent],
+        Ec => vec![curve, (CKA_VALUE, Value::Secret(vec![7; 66].into()))],
+        EcPublic => vec![curve, (CKA_EC_POINT, Value::Bytes(vec![4; 133]))],
+    }
+}

@@ -1,0 +1,145 @@
+//! Tests the tables on both pages about other tokens, and that defaults neither change what a program says nor make a
+//! call fail.
+
+use super::*;
+use crate::token::policy::page;
+use strongroom_model::config::SlotConfig;
+use strongroom_model::object::template::{Asker, Draft};
+
+const KINDS: &[(&str, u64, Option<u64>)] = &[
+    ("AES key", CKO_SECRET_KEY, Some(CKK_AES)),
+    ("generic secret", CKO_SECRET_KEY, Some(CKK_GENERIC_SECRET)),
+    ("RSA private key", CKO_PRIVATE_KEY, Some(CKK_RSA)),
+    ("EC private key", CKO_PRIVATE_KEY, Some(CKK_EC)),
+    ("ML-DSA private key", CKO_PRIVATE_KEY, Some(CKK_ML_DSA)),
+    ("DH private key", CKO_PRIVATE_KEY, Some(CKK_DH)),
+    ("RSA public key", CKO_PUBLIC_KEY, Some(CKK_RSA)),
+    ("EC public key", CKO_PUBLIC_KEY, Some(CKK_EC)),
+    ("ML-DSA public key", CKO_PUBLIC_KEY, Some(CKK_ML_DSA)),
+    ("DH public key", CKO_PUBLIC_KEY, Some(CKK_DH)),
+    ("data object", CKO_DATA, None),
+];
+
+fn draft(class: u64, key_type: Option<u64>, template: Template) -> Result<Draft> {
+    Draft::new(Origin::Unwrapped, Some(class), key_type, template, Asker::User)
+}
+
+/// The attributes of such an object that have other defaults there, with these values.
+fn differing(
+    token: Defaults,
+    (class, key_type): (u64, Option<u64>),
+    generated: bool,
+) -> Vec<(AttributeType, bool)> {
+    let own = draft(class, key_type, vec![]).unwrap();
+    let differs = |(kind, value): &(AttributeType, bool)| own.attributes().flag(*kind) != *value;
+    defaults::of(token, class, key_type, generated).filter(differs).collect()
+}
+
+/// Rows of a table: what is made, attributes, their value there. Attributes with the same value share a row, and so do
+/// objects.
+fn rows(token: Defaults) -> Vec<(Vec<String>, String, bool)> {
+    let mut rows: Vec<(Vec<String>, String, bool)> = Vec::new();
+    for (name, class, key_type) in KINDS {
+        let of = |generated| differing(token, (*class, *key_type), generated);
+        let (generated, otherwise) = (of(true), of(false));
+        let always: Vec<_> = generated.iter().filter(|one| otherwise.contains(one)).copied().collect();
+        let only = |all: &[(AttributeType, bool)]| -> Vec<_> {
+            all.iter().filter(|one| !always.contains(one)).copied().collect()
+        };
+        let parts = [
+            ((*name).to_owned(), always.clone()),
+            (format!("{name} (generated)"), only(&generated)),
+            (format!("{name} (not generated)"), only(&otherwise)),
+        ];
+        for (name, differing) in parts {
+            for value in [true, false] {
+                let kinds = differing.iter().filter(|(_, there)| *there == value);
+                let kinds =
+                    kinds.map(|(kind, _)| format!("`{}`", named(*kind))).collect::<Vec<_>>().join(", ");
+                match rows.iter_mut().find(|(_, same, there)| *same == kinds && *there == value) {
+                    _ if kinds.is_empty() => {}
+                    Some((names, ..)) => names.push(name.clone()),
+                    None => rows.push((vec![name.clone()], kinds, value)),
+                }
+            }
+        }
+    }
+    rows
+}
+
+fn defaults_table(token: Defaults) -> String {
+    let head = format!("| what is made | attribute | {} | Strongroom |\n|---|---|---|---|\n", token.token());
+    let row = |(names, kinds, there): &(Vec<String>, String, bool)| {
+        format!("| {} | {kinds} | {there} | {} |\n", names.join(", "), !there)
+    };
+    head + &rows(token).iter().map(row).collect::<String>()
+}
+
+#[test]
+fn the_pages_have_the_tables() {
+    for (token, name) in [
+        (Defaults::CloudHsm, "examples/cloudhsm/README.md"),
+        (Defaults::SoftHsm2, "examples/softhsm2/README.md"),
+    ] {
+        page::check(name, &[("defaults", defaults_table(token))]);
+    }
+}
+
+/// All templates of up to two flags, each true or false.
+#[test]
+fn what_is_taken_without_defaults_is_taken_with_them() {
+    let flags: Vec<(AttributeType, Value)> = [CKA_SENSITIVE, CKA_EXTRACTABLE, CKA_PRIVATE, CKA_TOKEN]
+        .iter()
+        .chain(&DATA_USES)
+        .chain(&KEY_USES)
+        .chain(&[CKA_DERIVE, CKA_WRAP_WITH_TRUSTED, CKA_ALWAYS_AUTHENTICATE])
+        .flat_map(|kind| [true, false].map(|value| (*kind, Value::Bool(value))))
+        .collect();
+    let mut taken = 0;
+    for (name, class, key_type) in KINDS {
+        for (first, second) in flags.iter().flat_map(|first| flags.iter().map(move |second| (first, second)))
+        {
+            let asked = vec![first.clone(), second.clone()];
+            let without = draft(*class, *key_type, asked.clone());
+            for (token, origin) in Defaults::ALL
+                .iter()
+                .flat_map(|token| [Origin::Generated, Origin::Unwrapped].map(|origin| (*token, origin)))
+            {
+                let made = (Some(*class), *key_type);
+                let given = complete((token, Allowed::default()), origin, made, asked.clone(), |template| {
+                    draft(*class, *key_type, template)
+                });
+                assert_eq!(given[..2], asked[..], "{name}");
+                let with = draft(*class, *key_type, given);
+                assert_eq!(with.is_ok(), without.is_ok(), "{token:?}: {name} {asked:?}");
+                taken += usize::from(with.is_ok());
+            }
+        }
+    }
+    assert!(taken > 5000, "only {taken} templates were taken");
+}
+
+/// If one default is refused, the others still apply.
+#[test]
+fn only_what_is_refused_is_left_out() {
+    let at = (Defaults::SoftHsm2, Allowed::default());
+    let made = (Some(CKO_SECRET_KEY), Some(CKK_AES));
+    let hidden = |template: Template| match template.contains(&(CKA_SENSITIVE, Value::Bool(false))) {
+        true => Err(strongroom_base::error::Error::TemplateInconsistent.because("a test")),
+        false => Ok(()),
+    };
+    let given = complete(at, Origin::Unwrapped, made, vec![], hidden);
+    assert!(!says(&given, CKA_SENSITIVE) && has_any(&given, &[CKA_ENCRYPT]) && has_any(&given, &[CKA_WRAP]));
+    let leaving = vec![(CKA_EXTRACTABLE, Value::Bool(true))];
+    let given = complete(at, Origin::Unwrapped, made, leaving, hidden);
+    assert!(!says(&given, CKA_WRAP), "a sensitive key that wraps could not leave");
+}
+
+/// A program gets the same keys on each host of a cluster, or `cluster status` reports the difference.
+#[test]
+fn other_hosts_are_told() {
+    let own = SlotConfig::for_test(std::path::Path::new("/nowhere"));
+    let softhsm2 = SlotConfig { defaults: Some(Defaults::SoftHsm2), ..own.clone() };
+    assert_eq!(Token::new(own).policy(), "max_failures=5 min_pin_length=4");
+    assert_eq!(Token::new(softhsm2).policy(), "max_failures=5 min_pin_length=4 defaults=softhsm2");
+}

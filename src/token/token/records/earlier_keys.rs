@@ -1,0 +1,316 @@
+//! A user's earlier keys, so that what was encrypted for them still opens.
+//!
+//! Hosts of a cluster go on writing while they are cut off from each other. When a user gets new keys on one of them,
+//! another may still encrypt for the old ones, or give the user different new keys. When the hosts meet again, one
+//! version of the user's record gives way.
+//!
+//! So the record has *links*: earlier keys, encrypted for later ones (HPKE). Later keys open all earlier ones, and
+//! never the other way round.
+//!
+//! Keys from a record that gave way may have no link yet. These *unlinked* keys stay in the record as they were,
+//! encrypted under the KEK of their password and under the reset key. Whoever opens them makes the link
+//! (`cluster/reconciliation.rs`).
+//!
+//! Two versions of a record are joined by keeping what either knows. That may happen in any order, on any host, and
+//! again.
+
+use crate::token::records::user_keys::{Stretch, UserKeys};
+use std::collections::BTreeSet;
+use strongroom_base::error::Result;
+use strongroom_crypto::Secret;
+use strongroom_model::Id;
+use strongroom_model::object::{Object, Value};
+
+/// The public half of a user's keys, which identifies them.
+pub type Public = [u8; 32];
+
+/// How many earlier keys a record keeps. It only remembers that still earlier ones existed: they would matter only to a
+/// host that was away during as many resets, each followed by a password of the user's own.
+const MOST: usize = 16;
+
+/// Earlier keys (`of`), encrypted for later ones (`under`).
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Link {
+    of: Public,
+    under: Public,
+    /// Empty when nothing opens these keys any more: a reset destroyed them on purpose, or there were more than
+    /// [`MOST`].
+    sealed: Vec<u8>,
+}
+
+/// Keys from a record that gave way, as they were there.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct UnlinkedKeys {
+    pub public: Public,
+    pub stretch: Stretch,
+    /// Encrypted under the KEK of the password at that time.
+    pub keys: Vec<u8>,
+    /// As [`User::keys_for_reset`](super::user::User::keys_for_reset).
+    pub for_reset: Vec<u8>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct EarlierKeys {
+    links: Vec<Link>,
+    pub unlinked: Vec<UnlinkedKeys>,
+}
+
+impl EarlierKeys {
+    /// These keys, and all that links lead to from them.
+    fn from(&self, public: &Public) -> BTreeSet<Public> {
+        self.by(public, |_| true)
+    }
+
+    /// These keys, and all that such links lead to from them.
+    fn by(&self, public: &Public, counts: impl Fn(&Link) -> bool) -> BTreeSet<Public> {
+        let (mut known, mut next) = (BTreeSet::from([*public]), vec![*public]);
+        while let Some(under) = next.pop() {
+            let led = self.links.iter().filter(|link| link.under == under && counts(link));
+            next.extend(led.map(|link| link.of).filter(|of| known.insert(*of)));
+        }
+        known
+    }
+
+    /// Whether links lead from the one key pair to the other.
+    pub fn leads(&self, from: &Public, to: &Public) -> bool {
+        self.from(from).contains(to)
+    }
+
+    /// Whether keys open what was encrypted for others: they are the same, or links open these.
+    pub fn opens(&self, keys: &Public, of: &Public) -> bool {
+        self.by(keys, |link| !link.sealed.is_empty()).contains(of)
+    }
+
+    /// The earlier keys that these open, newest first.
+    pub fn open(&self, user: Id, keys: &UserKeys) -> Vec<UserKeys> {
+        let mut all = vec![keys.clone()];
+        let mut at = 0;
+        while let Some(under) = all.get(at).cloned() {
+            for link in self.links.iter().filter(|link| link.under == under.public) {
+                if all.iter().all(|known| known.public != link.of) {
+                    all.extend(under.take_earlier(user, link.of, &link.sealed).ok());
+                }
+            }
+            at += 1;
+        }
+        all.split_off(1)
+    }
+
+    /// Links keys that were unlinked and that somebody opened: encrypts them for the present ones.
+    pub fn link(&mut self, user: Id, present: &Public, found: &UserKeys) -> Result<()> {
+        if self.unlinked.iter().all(|one| one.public != found.public) {
+            return Ok(());
+        }
+        self.links.push(Link {
+            of: found.public,
+            under: *present,
+            sealed: found.give_earlier(user, present)?,
+        });
+        self.unlinked.retain(|one| one.public != found.public);
+        Ok(())
+    }
+
+    /// New keys follow `former`: encrypts `former` and `earlier` for them.
+    pub fn renew(
+        &mut self,
+        user: Id,
+        (former, earlier): (&UserKeys, &[UserKeys]),
+        new: &Public,
+    ) -> Result<()> {
+        let known = self.from(&former.public);
+        let mut links: Vec<Link> = Vec::new();
+        for keys in std::iter::once(former).chain(earlier).take(MOST) {
+            links.push(Link { of: keys.public, under: *new, sealed: keys.give_earlier(user, new)? });
+        }
+        let opened: BTreeSet<Public> = links.iter().map(|link| link.of).collect();
+        let rest = known.difference(&opened);
+        links.extend(rest.map(|of| Link { of: *of, under: *new, sealed: Vec::new() }));
+        links.extend(self.links.drain(..).filter(|link| !known.contains(&link.of)));
+        self.links = links;
+        Ok(())
+    }
+
+    /// New keys follow `former` after a reset that destroys: they open none of the earlier ones.
+    pub fn give_up(&mut self, former: &Public, new: &Public) {
+        let mut all = self.from(former);
+        all.extend(self.links.iter().map(|link| link.of));
+        all.extend(self.unlinked.drain(..).map(|one| one.public));
+        self.links = all.into_iter().map(|of| Link { of, under: *new, sealed: Vec::new() }).collect();
+    }
+
+    /// Adds what another version of the record knows. `present` are the keys of this version, `gave_way` those of the
+    /// other one if they differ.
+    pub fn join(&mut self, present: &Public, other: &EarlierKeys, gave_way: Option<UnlinkedKeys>) {
+        for link in &other.links {
+            let is_same = |one: &Link| (one.of, one.under) == (link.of, link.under);
+            if !self.from(present).contains(&link.of) && !self.links.iter().any(is_same) {
+                self.links.push(link.clone());
+            }
+        }
+        for one in other.unlinked.iter().cloned().chain(gave_way) {
+            if self.unlinked.iter().all(|known| known.public != one.public) {
+                self.unlinked.push(one);
+            }
+        }
+        let known = self.from(present);
+        self.unlinked.retain(|one| !known.contains(&one.public));
+    }
+}
+
+/// Fields of unlinked keys.
+const PUBLIC: u64 = 1;
+const SALT: u64 = 2;
+const MEMORY_KIB: u64 = 3;
+const PASSES: u64 = 4;
+const KEYS: u64 = 5;
+const FOR_RESET: u64 = 6;
+
+fn bytes(bytes: &[u8]) -> Value {
+    Value::Bytes(bytes.to_vec())
+}
+
+fn list(of: impl Iterator<Item = Value>) -> Option<Value> {
+    let all: Vec<_> = of.enumerate().map(|(place, value)| (place as u64, value)).collect();
+    (!all.is_empty()).then_some(Value::Template(all))
+}
+
+fn each<T>(value: Option<&Value>, read: impl Fn(&Value) -> Option<T>) -> Option<Vec<T>> {
+    match value {
+        None => Some(Vec::new()),
+        Some(Value::Template(all)) => all.iter().map(|(_, value)| read(value)).collect(),
+        Some(_) => None,
+    }
+}
+
+/// Fields of the user's record; none when there is nothing. A link is the public half of the earlier keys (32 bytes),
+/// that of the later ones (32), and the ciphertext.
+impl EarlierKeys {
+    pub fn encode(&self) -> [Option<Value>; 2] {
+        let link = |link: &Link| bytes(&[&link.of[..], &link.under, &link.sealed].concat());
+        let unlinked = |one: &UnlinkedKeys| {
+            Value::Template(vec![
+                (PUBLIC, bytes(&one.public)),
+                (SALT, bytes(&one.stretch.salt)),
+                (MEMORY_KIB, Value::Ulong(one.stretch.memory_kib.into())),
+                (PASSES, Value::Ulong(one.stretch.passes.into())),
+                (KEYS, bytes(&one.keys)),
+                (FOR_RESET, bytes(&one.for_reset)),
+            ])
+        };
+        [list(self.links.iter().map(link)), list(self.unlinked.iter().map(unlinked))]
+    }
+
+    pub fn decode([links, unlinked]: [Option<&Value>; 2]) -> Option<EarlierKeys> {
+        let link = |value: &Value| {
+            let (of, rest) = value.bytes()?.split_first_chunk::<32>()?;
+            let (under, sealed) = rest.split_first_chunk::<32>()?;
+            Some(Link { of: *of, under: *under, sealed: sealed.to_vec() })
+        };
+        let one = |value: &Value| {
+            let Value::Template(fields) = value else { return None };
+            let fields = Object::new(fields.clone());
+            let small = |kind| fields.number(kind).and_then(|number| u32::try_from(number).ok());
+            Some(UnlinkedKeys {
+                public: fields.bytes(PUBLIC).try_into().ok()?,
+                stretch: Stretch {
+                    salt: fields.bytes(SALT).try_into().ok()?,
+                    memory_kib: small(MEMORY_KIB)?,
+                    passes: small(PASSES)?,
+                },
+                keys: fields.bytes(KEYS).to_vec(),
+                for_reset: fields.bytes(FOR_RESET).to_vec(),
+            })
+        };
+        Some(EarlierKeys { links: each(links, link)?, unlinked: each(unlinked, one)? })
+    }
+}
+
+impl UnlinkedKeys {
+    /// Opens the keys with the password that they came with.
+    pub fn unlock(&self, password: &[u8], pepper: &Secret) -> Option<UserKeys> {
+        let kek = self.stretch.kek(password, pepper).ok()?;
+        UserKeys::unwrap(&kek, &self.keys).ok()?.with(&self.public).ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const USER: Id = Id([3; 16]);
+
+    fn keys() -> UserKeys {
+        UserKeys::random().unwrap()
+    }
+
+    fn opens(earlier_keys: &EarlierKeys, by: &UserKeys) -> Vec<Public> {
+        earlier_keys.open(USER, by).iter().map(|keys| keys.public).collect()
+    }
+
+    fn unlinked(of: &UserKeys) -> UnlinkedKeys {
+        let stretch = Stretch { salt: [1; 16], memory_kib: 8, passes: 1 };
+        UnlinkedKeys { public: of.public, stretch, keys: vec![1; 92], for_reset: vec![2; 112] }
+    }
+
+    #[test]
+    fn later_keys_open_earlier_ones_and_never_the_other_way() {
+        let (one, two, three) = (keys(), keys(), keys());
+        let mut earlier_keys = EarlierKeys::default();
+        earlier_keys.renew(USER, (&one, &[]), &two.public).unwrap();
+        assert_eq!((opens(&earlier_keys, &two), opens(&earlier_keys, &one)), (vec![one.public], vec![]));
+        earlier_keys.renew(USER, (&two, &earlier_keys.open(USER, &two)), &three.public).unwrap();
+        assert_eq!(opens(&earlier_keys, &three), [two.public, one.public]);
+        assert!(opens(&earlier_keys, &two).is_empty() && opens(&earlier_keys, &one).is_empty());
+        assert!(earlier_keys.open(Id([4; 16]), &three).is_empty(), "it is bound to the user");
+        let encoded = earlier_keys.encode();
+        assert_eq!(EarlierKeys::decode(encoded.each_ref().map(Option::as_ref)), Some(earlier_keys.clone()));
+        earlier_keys.give_up(&three.public, &keys().public);
+        assert!(opens(&earlier_keys, &three).is_empty(), "given up");
+    }
+
+    #[test]
+    fn it_does_not_grow_for_ever_and_forgets_nobody() {
+        let (mut earlier_keys, mut now, first) = (EarlierKeys::default(), keys(), keys());
+        earlier_keys.renew(USER, (&first, &[]), &now.public).unwrap();
+        for _ in 0..2 * MOST {
+            let next = keys();
+            let earlier = earlier_keys.open(USER, &now);
+            earlier_keys.renew(USER, (&now, &earlier), &next.public).unwrap();
+            now = next;
+        }
+        assert_eq!(opens(&earlier_keys, &now).len(), MOST);
+        // An old version of the record that comes late brings nothing back.
+        let before = earlier_keys.clone();
+        earlier_keys.join(&now.public, &EarlierKeys::default(), Some(unlinked(&first)));
+        assert_eq!(earlier_keys, before);
+    }
+
+    #[test]
+    fn joined_in_any_order_it_knows_the_same() {
+        let (root, here, there, third) = (keys(), keys(), keys(), keys());
+        let renewed = |to: &UserKeys| {
+            let mut earlier_keys = EarlierKeys::default();
+            earlier_keys.renew(USER, (&root, &[]), &to.public).unwrap();
+            earlier_keys
+        };
+        let (of_here, of_there, of_third) = (renewed(&here), renewed(&there), renewed(&third));
+        let (mut one, mut other) = (of_here.clone(), of_here.clone());
+        one.join(&here.public, &of_there, Some(unlinked(&there)));
+        one.join(&here.public, &of_third, Some(unlinked(&third)));
+        other.join(&here.public, &of_third, Some(unlinked(&third)));
+        other.join(&here.public, &of_there, Some(unlinked(&there)));
+        let publics = |earlier_keys: &EarlierKeys| {
+            earlier_keys.unlinked.iter().map(|one| one.public).collect::<BTreeSet<_>>()
+        };
+        assert_eq!(publics(&one), BTreeSet::from([there.public, third.public]));
+        assert_eq!(publics(&one), publics(&other));
+        // Linked on one host and not on the other: after joining, they are linked on both.
+        one.link(USER, &here.public, &there).unwrap();
+        other.join(&here.public, &one, None);
+        assert_eq!(publics(&other), BTreeSet::from([third.public]));
+        assert_eq!(opens(&other, &here), [root.public, there.public]);
+        let before = other.clone();
+        other.join(&here.public, &of_there, Some(unlinked(&there)));
+        assert_eq!(other, before, "once more changes nothing");
+    }
+}

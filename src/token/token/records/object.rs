@@ -1,0 +1,40 @@
+//! An object as it was read from the token's file.
+
+use crate::store::{Header, ReadRecords, Record, RecordRow, Term};
+use std::sync::Arc;
+use strongroom_base::error::Result;
+use strongroom_crypto::Secret;
+use strongroom_model::Id;
+use strongroom_model::mechanism::Key;
+use strongroom_model::object::Object;
+use strongroom_model::object::attribute::{CKA_STRONGROOM_OWNER, CKA_STRONGROOM_SERIES};
+
+/// An object of the token's file, decrypted.
+#[derive(Clone)]
+pub struct Opened {
+    pub header: Header,
+    /// The user whose keys opened it; [`Id::NONE`] for a public object. A private one is served to nobody else.
+    pub holder: Id,
+    pub key: Arc<Key>,
+}
+
+/// The owner of a private object, or the maker of a public one, whose body `open` decrypts.
+pub fn whose(record: &Record, open: impl FnOnce(&Record) -> Result<Secret>) -> Result<Id> {
+    if record.header.owner != Id::NONE {
+        return Ok(record.header.owner);
+    }
+    let object = Object::decode(&open(record)?)?;
+    Ok(object.bytes(CKA_STRONGROOM_OWNER).try_into().map_or(Id::NONE, Id))
+}
+
+/// The term of all versions of the key whose first version is this one. The first one itself has it only since there is
+/// a second one.
+pub(in crate::token) fn series_term(first: Id) -> Term {
+    (CKA_STRONGROOM_SERIES, first.to_string().into_bytes())
+}
+
+/// Whether an object is a version of the key whose first version has this id.
+pub(in crate::token) fn is_version(records: &impl ReadRecords, row: &RecordRow, first: Id) -> bool {
+    let Header { id, owner, .. } = row.record.header;
+    id == first || records.row_has_term(row, owner, &series_term(first))
+}

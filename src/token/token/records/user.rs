@@ -1,0 +1,348 @@
+//! The record of a user. Its fields are numbered, and encoded in the same form as an object's attributes.
+//!
+//! Users and the token's own record share their numbers. 19, 21, 29 and all from 33 on are free.
+
+use crate::store::{BodyKey, Change, Header, Kind, ReadRecords, Record, Term};
+use crate::token::records::earlier_keys::EarlierKeys;
+use crate::token::records::host;
+use crate::token::records::resets::{self, Former, Part, Request, ResetKeyId, Shares};
+use crate::token::records::user_keys::{Stretch, UserKeys};
+use std::time::SystemTime;
+use strongroom_base::error::{Error, Result};
+use strongroom_crypto::Secret;
+use strongroom_model::Id;
+use strongroom_model::object::{Object, Value};
+use strongroom_model::token::Role;
+
+const NAME: u64 = 1;
+/// The role: 0 for an officer, 1 for a user.
+const ROLE: u64 = 2;
+/// The salt with which Argon2id stretches the password.
+const SALT: u64 = 3;
+/// The memory that Argon2id takes for it.
+const MEMORY_KIB: u64 = 4;
+/// The passes that Argon2id makes for it.
+const PASSES: u64 = 5;
+/// The user keys under the key that follows from the password (KEK): nonce 12, then AES-256-GCM of the user's own key 32 and
+/// their X25519 private key 32. Associated data: "user keys".
+const KEYS: u64 = 6;
+/// The X25519 public key.
+const PUBLIC: u64 = 7;
+/// The user keys under the reset key: as [`KEYS`] with "user keys for reset" (92 bytes), or by HPKE (112 bytes). Empty for
+/// officers, and with policy `destroys`.
+const KEYS_FOR_RESET: u64 = 8;
+/// An officer's copy of the reset key of policy `keeps`, by HPKE.
+const RESET_KEY: u64 = 9;
+const FAILURES: u64 = 10;
+/// Counts new passwords, so that nothing that was proved with an earlier one counts for the present one.
+const CREDENTIAL: u64 = 11;
+// 12, 13 and 15 are fields of the token's own record (`token.rs`). 14 once counted passwords that were being tried: old
+// records may have it, and nothing follows from it.
+/// Shares of the user's reset key, each encrypted for an officer.
+const RESET_SHARES: u64 = 16;
+/// The pending request for a reset; absent for none.
+const REQUEST: u64 = 17;
+/// An officer's part in resets, as a number of [`Part`]; absent when they hold shares.
+const PART: u64 = 18;
+/// A field of the token's own record: the seed of the Ed25519 key that signs the audit log.
+pub const AUDIT_KEY: u64 = 20;
+/// Present when the user chose the password. (22 and 27 are fields of the token's own record: `resets.rs`.)
+const OWN_PASSWORD: u64 = 23;
+/// Links to earlier keys, and unlinked keys (`earlier_keys.rs`). Absent for none.
+const EARLIER: u64 = 24;
+const ASTRAY: u64 = 25;
+/// Which reset key of the token (policy `keeps`) fields 8 and 9 belong to. Absent for the first one.
+const RESET_WHICH: u64 = 26;
+/// Up to 16 earlier reset keys that an officer received, each as fields 26 and 9. Absent for none.
+const FORMER_RESET_KEYS: u64 = 28;
+/// A tag of 16 bytes for each wrong password that is counted in [`FAILURES`] (`people/failures.rs`). Absent for none.
+const FAILURE_TAGS: u64 = 31;
+/// When an officer last locked the user, in milliseconds since 1970; 0 for never. Builds up to 02bb76b drop it.
+const LAST_LOCK: u64 = 32;
+
+/// Identifies a wrong password that was counted.
+pub type FailureTag = [u8; 16];
+
+/// The number of failures of a user whom an officer locked. No number of wrong passwords reaches it.
+const BARRED: u32 = u32::MAX;
+
+/// How much a user's own new keys raise the strictness of the record. All passwords that officers may give this user on
+/// other hosts meanwhile raise it by less: each new password and unlocking by 2, and a lock by 1 while it lasts.
+const RENEWED: u32 = 1 << 10;
+
+/// A user record, opened.
+#[derive(Clone)]
+pub struct User {
+    pub header: Header,
+    pub name: String,
+    pub role: Role,
+    pub stretch: Stretch,
+    pub keys: Vec<u8>,
+    pub public: [u8; 32],
+    pub keys_for_reset: Vec<u8>,
+    pub reset_key: Vec<u8>,
+    pub reset_which: ResetKeyId,
+    pub former_reset_keys: Former,
+    pub earlier_keys: EarlierKeys,
+    pub reset_shares: Shares,
+    pub request: Option<Request>,
+    pub part: Part,
+    /// Wrong passwords since the last right one.
+    pub failures: u32,
+    pub failure_tags: Vec<FailureTag>,
+    /// The time of the last lock by an officer that this version knows of. `None` if an older build wrote it.
+    pub last_lock: Option<u64>,
+    pub credential: u64,
+    /// Somebody else gave the password, or may know the keys under it.
+    pub given: bool,
+}
+
+fn name_term(name: &str) -> Term {
+    (NAME, name.as_bytes().to_vec())
+}
+
+fn officer_term() -> Term {
+    (ROLE, Vec::new())
+}
+
+/// Finds users for whom a reset is requested.
+pub fn request_term() -> Term {
+    (REQUEST, Vec::new())
+}
+
+/// Finds users with unlinked keys: keys that no present key opens.
+pub fn astray_term() -> Term {
+    (ASTRAY, Vec::new())
+}
+
+impl User {
+    pub fn new(name: &str, role: Role, author: Id, stretch: Stretch) -> Result<User> {
+        let header = Header {
+            kind: Kind::User,
+            id: Id::random()?,
+            version: 0,
+            epoch: 1,
+            author,
+            owner: Id::NONE,
+            flags: 0,
+        };
+        Ok(User {
+            header,
+            name: name.to_owned(),
+            role,
+            stretch,
+            keys: Vec::new(),
+            public: [0; 32],
+            keys_for_reset: Vec::new(),
+            reset_key: Vec::new(),
+            reset_which: ResetKeyId::default(),
+            former_reset_keys: Vec::new(),
+            earlier_keys: EarlierKeys::default(),
+            reset_shares: Vec::new(),
+            request: None,
+            part: Part::Holds,
+            failures: 0,
+            failure_tags: Vec::new(),
+            last_lock: Some(0),
+            credential: 0,
+            given: true,
+        })
+    }
+
+    pub fn decode(header: Header, body: &Secret) -> Result<User> {
+        let fields = Object::decode(body)?;
+        let damaged = || Error::DeviceError.because("a user record does not decode");
+        let number = |kind| fields.number(kind).ok_or_else(damaged);
+        let small = |kind| number(kind).and_then(|n| u32::try_from(n).map_err(|_| damaged()));
+        Ok(User {
+            header,
+            name: String::from_utf8(fields.bytes(NAME).to_vec()).map_err(|_| damaged())?,
+            role: if number(ROLE)? == 0 { Role::Officer } else { Role::User },
+            stretch: Stretch {
+                salt: fields.bytes(SALT).try_into().map_err(|_| damaged())?,
+                memory_kib: small(MEMORY_KIB)?,
+                passes: small(PASSES)?,
+            },
+            keys: fields.bytes(KEYS).to_vec(),
+            public: fields.bytes(PUBLIC).try_into().map_err(|_| damaged())?,
+            keys_for_reset: fields.bytes(KEYS_FOR_RESET).to_vec(),
+            reset_key: fields.bytes(RESET_KEY).to_vec(),
+            reset_which: ResetKeyId::decode(fields.bytes(RESET_WHICH)).ok_or_else(damaged)?,
+            former_reset_keys: resets::decode_former(fields.get(FORMER_RESET_KEYS)).ok_or_else(damaged)?,
+            earlier_keys: EarlierKeys::decode([fields.get(EARLIER), fields.get(ASTRAY)])
+                .ok_or_else(damaged)?,
+            reset_shares: resets::decode_shares(fields.get(RESET_SHARES)).ok_or_else(damaged)?,
+            request: match fields.get(REQUEST) {
+                Some(request) => Some(Request::decode(request).ok_or_else(damaged)?),
+                None => None,
+            },
+            part: Part::of(fields.number(PART)).ok_or_else(damaged)?,
+            failures: small(FAILURES)?,
+            failure_tags: fields.bytes(FAILURE_TAGS).as_chunks().0.to_vec(),
+            last_lock: fields.number(LAST_LOCK),
+            credential: number(CREDENTIAL)?,
+            given: fields.number(OWN_PASSWORD).is_none(),
+        })
+    }
+
+    /// Writes the next version.
+    pub fn save(&mut self, change: &mut Change<'_>) -> Result<()> {
+        self.header.version += 1;
+        let bytes = |bytes: &[u8]| Value::Bytes(bytes.to_vec());
+        let mut fields = Object::new(vec![
+            (NAME, bytes(self.name.as_bytes())),
+            (ROLE, Value::Ulong(u64::from(self.role == Role::User))),
+            (SALT, bytes(&self.stretch.salt)),
+            (MEMORY_KIB, Value::Ulong(self.stretch.memory_kib.into())),
+            (PASSES, Value::Ulong(self.stretch.passes.into())),
+            (KEYS, bytes(&self.keys)),
+            (PUBLIC, bytes(&self.public)),
+            (KEYS_FOR_RESET, bytes(&self.keys_for_reset)),
+            (RESET_KEY, bytes(&self.reset_key)),
+            (FAILURES, Value::Ulong(self.failures.into())),
+            (CREDENTIAL, Value::Ulong(self.credential)),
+            (LAST_LOCK, Value::Ulong(self.last_lock.unwrap_or_default())),
+        ]);
+        if !self.failure_tags.is_empty() {
+            fields.set(FAILURE_TAGS, bytes(self.failure_tags.as_flattened()));
+        }
+        let mut terms = vec![name_term(&self.name)];
+        if self.role == Role::Officer {
+            terms.push(officer_term());
+        }
+        if !self.reset_shares.is_empty() {
+            fields.set(RESET_SHARES, resets::encode_shares(&self.reset_shares));
+        }
+        if !self.given {
+            fields.set(OWN_PASSWORD, Value::Ulong(1));
+        }
+        if let Some(number) = self.part.number() {
+            fields.set(PART, Value::Ulong(number));
+        }
+        if let Some(request) = &self.request {
+            fields.set(REQUEST, request.encode());
+            terms.push(request_term());
+        }
+        // With policy `quorum` the keys lie under a reset key of the user's own, so the token's does not matter.
+        if !self.keys_for_reset.is_empty() && self.reset_shares.is_empty() {
+            terms.push(self.reset_which.term());
+        }
+        if !self.earlier_keys.unlinked.is_empty() {
+            terms.push(astray_term());
+        }
+        let [earlier, unlinked] = self.earlier_keys.encode();
+        let rest = [
+            (EARLIER, earlier),
+            (ASTRAY, unlinked),
+            (RESET_WHICH, self.reset_which.encode()),
+            (FORMER_RESET_KEYS, resets::encode_former(&self.former_reset_keys)),
+        ];
+        for (kind, value) in rest {
+            value.into_iter().for_each(|value| fields.set(kind, value));
+        }
+        change.put(self.header, BodyKey::Seal, &fields.encode(), &terms)
+    }
+
+    /// Gives the user a password: encrypts the user keys under the new KEK, and ends a lock.
+    pub fn set_password(&mut self, stretch: Stretch, kek: &Secret, keys: &UserKeys) -> Result<()> {
+        self.stretch = stretch;
+        self.keys = keys.wrap(kek)?;
+        self.public = keys.public;
+        self.unlock();
+        self.credential += 1;
+        Ok(())
+    }
+
+    /// Clears the failures, and raises the record's strictness to the next even number. So this version wins over one
+    /// in which another host counted failures before it received this one. A lock makes the number odd.
+    pub fn unlock(&mut self) {
+        self.clear_failures();
+        self.header.set_strictness((self.header.strictness() | 1) + 1);
+    }
+
+    pub fn clear_failures(&mut self) {
+        self.failures = 0;
+        self.failure_tags.clear();
+    }
+
+    /// The user chose a password, which brought keys that nobody else ever had. If two hosts changed the record
+    /// independently, this version stays, whatever password an officer gave in the other one.
+    pub fn renew(&mut self) {
+        self.header.set_strictness(self.header.strictness() + RENEWED);
+    }
+
+    /// An officer locks the user. This also ends the user's logins, unlike a lock after wrong passwords.
+    pub fn bar(&mut self) {
+        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
+        self.bar_as_of(now.max(self.last_lock.unwrap_or_default() + 1));
+    }
+
+    /// Takes over an officer's lock from a conflicting version of the record, unless this version knew of that lock and so
+    /// has lifted it. Otherwise whoever has the password could undo a lock by changing the password on another host.
+    pub fn inherit_lock(&mut self, other: &User) {
+        match (self.last_lock, other.last_lock) {
+            (Some(known), Some(lock)) if lock > known && other.is_barred() => self.bar_as_of(lock),
+            (Some(known), Some(lock)) => self.last_lock = Some(known.max(lock)),
+            _ => {}
+        }
+    }
+
+    fn bar_as_of(&mut self, time: u64) {
+        (self.failures, self.last_lock) = (BARRED, Some(time));
+        self.renew();
+        self.lock();
+    }
+
+    pub fn is_barred(&self) -> bool {
+        self.failures == BARRED
+    }
+
+    /// Makes the strictness odd, so that a lock wins over failures that another host counted below the limit.
+    pub fn lock(&mut self) {
+        self.header.set_strictness(self.header.strictness() | 1);
+    }
+}
+
+/// Reads users from the token's file, or as a transaction sees them.
+pub(in crate::token) trait ReadUsers: ReadRecords {
+    fn user(&self, id: Id) -> Result<Option<User>> {
+        self.load(Kind::User, id)?.map(|record| self.opened_user(&record)).transpose()
+    }
+
+    fn opened_user(&self, record: &Record) -> Result<User> {
+        User::decode(record.header, &self.open_body(record, BodyKey::Seal)?)
+    }
+
+    /// The user with this name, or with this id in its printed form. Hosts that were cut off from each other may have
+    /// made two users with one name. The name then finds the one with the lower id.
+    fn user_named(&self, name: &str) -> Result<Option<User>> {
+        for header in self.find(Kind::User, &[Id::NONE], &[name_term(name)])? {
+            if let Some(user) = self.user(header.id)?.filter(|user| user.name == name) {
+                return Ok(Some(user));
+            }
+        }
+        Id::named(name.as_bytes()).map_or(Ok(None), |id| self.user(id))
+    }
+
+    fn officers(&self) -> Result<Vec<User>> {
+        let mut officers = Vec::new();
+        for header in self.find(Kind::User, &[Id::NONE], &[officer_term()])? {
+            officers.extend(self.user(header.id)?.filter(|user| user.role == Role::Officer));
+        }
+        Ok(officers)
+    }
+
+    /// The token's part in every password's key.
+    fn pepper(&self) -> Secret {
+        self.derived_secret(b"password pepper")
+    }
+}
+
+impl<T: ReadRecords> ReadUsers for T {}
+
+pub(in crate::token) fn nobody(name: &str) -> Error {
+    if name == host::NAME {
+        return Error::ArgumentsBad.because("appliance is this host's own identity (AU), and not a person");
+    }
+    Error::ArgumentsBad.because(format_args!("there is no user {name}"))
+}

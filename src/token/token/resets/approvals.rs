@@ -1,0 +1,213 @@
+//! Reset policy `quorum`: a user's keys can be opened when enough officers approve, one after the other, each in a
+//! process of their own.
+//!
+//! Each user has a reset key of their own. It is cut into shares when the user is made and at each later password, one
+//! for each shareholder at that moment (`shareholders.rs`). The shares lie in the user's record as HPKE ciphertexts. An
+//! officer who asks for a reset leaves a request there. An officer who approves opens their own share and encrypts it
+//! for the one who asked, bound to the request. So an approval gives away nothing of other users, and fewer shares than
+//! needed reveal nothing.
+
+use crate::audit::{Event, Note};
+use crate::store::{Change, Kind, ReadRecords};
+use crate::token::policy::{self, Operation};
+use crate::token::records::login::still_good;
+use crate::token::records::resets::Request;
+use crate::token::records::token::ReadOwnRecord;
+use crate::token::records::user::{ReadUsers, User, nobody, request_term};
+use crate::token::records::user_keys::{self, UserKeys};
+use crate::token::resets::shareholders;
+use crate::token::transaction::Durable;
+use crate::token::{Access, Login, Token};
+use std::sync::Arc;
+use strongroom_base::error::{Error, Result};
+use strongroom_crypto::{Secret, random, shamir};
+use strongroom_model::Id;
+use strongroom_model::config::ResetPolicy;
+use strongroom_model::token::Role;
+
+/// A pending request, as officers see it in a list.
+#[derive(Clone, Debug)]
+pub struct PendingReset {
+    pub user: String,
+    /// The request is for an officer who wants to hold shares.
+    pub shareholder: bool,
+    pub officer: String,
+    /// Officers who approved, including the one who asked.
+    pub approved: Vec<String>,
+    pub needed: u32,
+    /// When the request becomes void, in seconds since 1970.
+    pub expires: u64,
+}
+
+/// The purpose that an officer's own share is bound to.
+fn share_purpose(user: Id, officer: Id) -> Vec<u8> {
+    [&b"share"[..], &user.0, &officer.0].concat()
+}
+
+/// The error that says why nothing is done for this user or officer.
+pub(in crate::token) fn refused(name: &str, why: &str) -> Error {
+    Error::ActionProhibited.because(format_args!("{name}: {why}"))
+}
+
+/// Gives a user a new reset key, and each shareholder a share of it. `ActionProhibited` when there are too few
+/// shareholders.
+pub fn deal(change: &mut Change<'_>, user: &mut User, keys: &UserKeys, threshold: u32) -> Result<()> {
+    let officers = change.shareholders()?;
+    if officers.len() < threshold as usize {
+        return Err(Error::ActionProhibited.because(format_args!(
+            "reset policy quorum: a user needs {threshold} officers who hold shares, and there are {}; an \
+             officer holds some after changing the password that another officer gave",
+            officers.len()
+        )));
+    }
+    let reset = Secret::random(32)?;
+    let shares = shamir::split(&reset, threshold as usize, officers.len())?;
+    user.keys_for_reset = keys.wrap_for_reset(&reset)?;
+    let id = user.header.id;
+    let give = |(officer, share): (&User, &Secret)| {
+        let to = officer.header.id;
+        user_keys::give_reset_share(&officer.public, &share_purpose(id, to), share).map(|sealed| (to, sealed))
+    };
+    user.reset_shares = officers.iter().zip(&shares).map(give).collect::<Result<_>>()?;
+    user.request = None;
+    Ok(())
+}
+
+/// Opens a share that was encrypted for an officer, perhaps before the officer got new keys.
+fn open_share(officer: &Login, purpose: &[u8], sealed: &[u8]) -> Option<Secret> {
+    let open = |keys: &UserKeys| keys.take_reset_share(purpose, sealed).ok();
+    open(&officer.keys).or_else(|| officer.earlier().iter().find_map(open))
+}
+
+/// An officer's own share of a user's reset key, if they have one.
+fn own_share(officer: &Login, user: &User) -> Option<Secret> {
+    let (_, sealed) = user.reset_shares.iter().find(|(holder, _)| *holder == officer.user)?;
+    open_share(officer, &share_purpose(user.header.id, officer.user), sealed)
+}
+
+/// Opens a user's keys with the approved shares and the officer's own, only for the officer who asked.
+/// `ActionProhibited` when there are too few shares.
+pub fn collect(officer: &Login, user: &User, threshold: u32) -> Result<UserKeys> {
+    let refused = |why: &str| refused(&format!("reset of {}", user.name), why);
+    let request = user.request.as_ref().ok_or_else(|| refused("nobody asked for it"))?;
+    if request.officer != officer.user {
+        return Err(refused("another officer asked for it, and it is his to finish"));
+    }
+    if request.is_void() {
+        return Err(refused("the request is more than a day old"));
+    }
+    let mut shares: Vec<Secret> = own_share(officer, user).into_iter().collect();
+    for (from, sealed) in &request.approvals {
+        shares.extend(open_share(officer, &request.purpose(user.header.id, *from), sealed));
+    }
+    if shares.len() < threshold as usize {
+        return Err(refused(&format!("{} of {threshold} officers approved it", shares.len())));
+    }
+    let keys = shamir::combine(&shares)
+        .and_then(|reset| UserKeys::unwrap_for_reset(&reset, &user.keys_for_reset, user.public));
+    keys.map_err(|_| Error::DeviceError.because("a user's keys do not open for reset"))
+}
+
+impl Token {
+    /// Asks the other officers to approve a reset of a user's password, or that an officer may hold shares. An older
+    /// request for the same user or officer becomes void. `ActionProhibited` when the policy is not `quorum`.
+    pub fn request_reset(&self, access: Access<'_>, name: &str) -> Result<()> {
+        let officer = Self::officer(access, Operation::ManageUsers)?;
+        let mut nonce = [0; 16];
+        random::fill(&mut nonce)?;
+        self.change_request(officer, name, Event::ResetRequested, |change, user, _| {
+            let request = Request::new(officer.user, nonce);
+            user.request = Some(match user.role {
+                Role::Officer => shareholders::ask(change, officer, user, request)?,
+                _ => request,
+            });
+            Ok(())
+        })
+    }
+
+    /// Approves a request: gives this officer's share to the one who asked, or agrees that an officer may hold shares.
+    /// `ActionProhibited` when there is no request, when it is this officer's own, or when this officer has no share.
+    pub fn approve_reset(&self, access: Access<'_>, name: &str) -> Result<()> {
+        let officer = Self::officer(access, Operation::ManageUsers)?;
+        self.change_request(officer, name, Event::ResetApproved, |change, user, threshold| {
+            if user.role == Role::Officer {
+                return shareholders::approve(change, officer, user, threshold);
+            }
+            let refused = |why| refused(&format!("reset of {name}"), why);
+            let share = own_share(officer, user);
+            let id = user.header.id;
+            let request = user.request.as_mut().filter(|request| !request.is_void());
+            let request = request.ok_or_else(|| refused("nobody asks for it"))?;
+            if request.officer == officer.user {
+                return Err(refused("who asks for it has approved it"));
+            }
+            let share =
+                share.ok_or_else(|| refused("this officer came after the user's last password: no share"))?;
+            let asking = change.user(request.officer)?.filter(|asking| asking.role == Role::Officer);
+            let asking = asking.ok_or_else(|| refused("who asked for it is no officer any more"))?;
+            let sealed =
+                user_keys::give_reset_share(&asking.public, &request.purpose(id, officer.user), &share)?;
+            request.approvals.retain(|(from, _)| *from != officer.user);
+            request.approvals.push((officer.user, sealed));
+            Ok(())
+        })
+    }
+
+    /// Withdraws a request, with its approvals. Any officer may.
+    pub fn cancel_reset(&self, access: Access<'_>, name: &str) -> Result<()> {
+        let officer = Self::officer(access, Operation::ManageUsers)?;
+        self.change_request(officer, name, Event::ResetCanceled, |_, user, _| {
+            let request = user.request.take();
+            let none = || Error::ArgumentsBad.because(format_args!("no reset of {name} is asked for"));
+            request.map(drop).ok_or_else(none)
+        })
+    }
+
+    fn change_request(
+        &self,
+        officer: &Arc<Login>,
+        name: &str,
+        event: Event,
+        work: impl FnOnce(&mut Change<'_>, &mut User, u32) -> Result<()>,
+    ) -> Result<()> {
+        let store = self.store()?;
+        let ResetPolicy::Quorum { threshold } = store.reset_policy()? else {
+            return Err(Error::ActionProhibited.because("the token's reset policy is not quorum"));
+        };
+        self.write(&store, Durable::AsConfigured, |change| {
+            still_good(change, officer)?;
+            let mut user = change.user_named(name)?.ok_or_else(|| nobody(name))?;
+            // This entry comes before the entries about what follows from it.
+            change.audit(Some(officer), Note::of(event).user(user.person()))?;
+            work(change, &mut user, threshold)?;
+            user.save(change)
+        })
+    }
+
+    /// The pending requests. Only officers may see them.
+    pub fn pending_resets(&self, access: Access<'_>) -> Result<Vec<PendingReset>> {
+        policy::may_manage(Access { write: true, ..access }, Operation::ManageUsers)?;
+        let store = self.store()?;
+        let ResetPolicy::Quorum { threshold: needed } = store.reset_policy()? else {
+            return Ok(Vec::new());
+        };
+        let name = |id| store.user(id).map(|user| user.map_or_else(String::new, |user| user.name));
+        let mut pending = Vec::new();
+        for header in store.find(Kind::User, &[Id::NONE], &[request_term()])? {
+            let Some(user) = store.user(header.id)? else { continue };
+            let Some(request) = user.request.filter(|request| !request.is_void()) else { continue };
+            let own = user.reset_shares.iter().any(|(holder, _)| *holder == request.officer);
+            let asking = own.then_some(request.officer);
+            let approved = asking.into_iter().chain(request.approvals.iter().map(|(from, _)| *from));
+            pending.push(PendingReset {
+                user: user.name,
+                shareholder: user.role == Role::Officer,
+                officer: name(request.officer)?,
+                approved: approved.map(name).collect::<Result<_>>()?,
+                needed,
+                expires: request.expires(),
+            });
+        }
+        Ok(pending)
+    }
+}

@@ -1,0 +1,107 @@
+//! Reset policy `quorum`: which officers hold shares of users' reset keys.
+//!
+//! An officer who could make shareholders alone would be a quorum alone. So an officer who is new, or whose password
+//! another officer set, manages users like every officer but holds no shares. They first choose a password, which
+//! brings keys that nobody else ever had. While there are fewer shareholders than a quorum, they become one at once:
+//! there is nobody to ask, and no user whose keys they could reach. Later, a quorum of the present shareholders must
+//! approve. The number of shareholders never falls below a quorum again: otherwise officers could become shareholders
+//! without approval once more.
+
+use crate::audit::{Event, Note};
+use crate::store::{Change, Kind, ReadRecords};
+use crate::token::Login;
+use crate::token::records::resets::{Part, Request};
+use crate::token::records::user::{ReadUsers, User, request_term};
+use crate::token::resets::approvals::refused;
+use std::sync::Arc;
+use strongroom_base::error::{Error, Result};
+use strongroom_model::Id;
+
+impl Change<'_> {
+    /// The officers who hold shares, as this transaction sees them.
+    pub(in crate::token) fn shareholders(&mut self) -> Result<Vec<User>> {
+        let mut officers = self.officers()?;
+        officers.retain(|officer| officer.part == Part::Holds);
+        Ok(officers)
+    }
+}
+
+/// Prepares the deletion of an officer, or a password from another officer: their approvals and requests become void.
+/// `ActionProhibited` when too few shareholders would remain.
+pub fn leave(change: &mut Change<'_>, officer: &User, threshold: u32) -> Result<()> {
+    let holders = change.shareholders()?;
+    if officer.part == Part::Holds && holders.len() == threshold as usize {
+        return Err(Error::ActionProhibited.because(format_args!(
+            "reset policy quorum: {threshold} officers must hold shares, and without {} it would be {}; \
+             another one must take part first (`strongroom reset request OFFICER`)",
+            officer.name,
+            holders.len() - 1
+        )));
+    }
+    let gone = officer.header.id;
+    for header in change.find(Kind::User, &[Id::NONE], &[request_term()])? {
+        let Some(mut user) = change.user(header.id)? else { continue };
+        let Some(request) = &mut user.request else { continue };
+        let before = request.approvals.len();
+        request.approvals.retain(|(from, _)| *from != gone);
+        let fewer = request.approvals.len() < before;
+        let his = request.officer == gone || user.header.id == gone;
+        if his {
+            user.request = None;
+        }
+        if his || fewer {
+            user.save(change)?;
+        }
+    }
+    Ok(())
+}
+
+/// An officer's part after they chose a password, when another officer had given the last one.
+pub fn part_of_own_password(change: &mut Change<'_>, threshold: u32) -> Result<Part> {
+    let enough = change.shareholders()?.len() >= threshold as usize;
+    Ok(if enough { Part::Waits } else { Part::Holds })
+}
+
+/// The request that an officer may hold shares. `ActionProhibited` when they hold shares already, or when another
+/// officer knows their password.
+pub fn ask(change: &mut Change<'_>, asking: &Login, officer: &User, request: Request) -> Result<Request> {
+    match officer.part {
+        Part::Holds => Err(refused(&officer.name, "takes part in resets already")),
+        Part::Given => Err(refused(
+            &officer.name,
+            "another officer knows the password; the officer changes it first (`strongroom user change-password`)",
+        )),
+        Part::Waits => {
+            let yes = change.user(asking.user)?.is_some_and(|asking| asking.part == Part::Holds);
+            let approvals = if yes { vec![(asking.user, Vec::new())] } else { Vec::new() };
+            Ok(Request { approvals, ..request })
+        }
+    }
+}
+
+/// Adds an approval. The last one that is needed makes the officer a shareholder.
+pub fn approve(
+    change: &mut Change<'_>,
+    approving: &Arc<Login>,
+    officer: &mut User,
+    threshold: u32,
+) -> Result<()> {
+    let name = officer.name.clone();
+    let holders: Vec<Id> = change.shareholders()?.iter().map(|holder| holder.header.id).collect();
+    let request = officer.request.as_mut().filter(|request| !request.is_void());
+    let request = request.ok_or_else(|| refused(&name, "nobody asks for it"))?;
+    if !holders.contains(&approving.user) {
+        return Err(refused(&name, "this officer holds no shares himself"));
+    }
+    if request.approvals.iter().any(|(from, _)| *from == approving.user) {
+        return Err(refused(&name, "this officer has approved it"));
+    }
+    request.approvals.push((approving.user, Vec::new()));
+    let yes = request.approvals.iter().filter(|(from, _)| holders.contains(from)).count();
+    if yes >= threshold as usize {
+        officer.part = Part::Holds;
+        officer.request = None;
+        change.audit(Some(approving), Note::of(Event::ShareholderAdded).user(officer.person()))?;
+    }
+    Ok(())
+}

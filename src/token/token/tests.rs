@@ -1,0 +1,224 @@
+//! People and their objects. Several tokens on one file stand for several processes.
+
+mod altered;
+mod deletion;
+mod end_logins;
+mod epochs;
+mod family;
+mod host;
+mod kept;
+
+use super::*;
+use crate::audit::{Event, Note};
+use strongroom_model::config::SealConfig;
+use strongroom_model::object::template::{Draft, Origin};
+use strongroom_model::object::{Object, Value};
+
+mod logins;
+mod members;
+mod new_keys;
+mod races;
+mod replicate;
+pub(in crate::token) mod reset;
+mod rotation;
+mod seal;
+mod shareholders;
+mod sharing;
+mod tickets;
+
+pub struct House {
+    _folder: tempfile::TempDir,
+    pub config: SlotConfig,
+}
+
+pub const OFFICER: &[u8] = b"officer-1";
+
+impl House {
+    pub fn new() -> House {
+        House::of(strongroom_model::config::ResetPolicy::Keeps, &[])
+    }
+
+    /// With further officers, whose passwords are `pw-name` like those of users.
+    pub fn of(reset_policy: strongroom_model::config::ResetPolicy, officers: &[&str]) -> House {
+        let folder = tempfile::tempdir().unwrap();
+        let config = SlotConfig { reset_policy, ..SlotConfig::for_test(folder.path()) };
+        let house = House { _folder: folder, config };
+        let token = house.process();
+        token.initialize(OFFICER, "test").unwrap();
+        let officer = token.log_in(Role::Officer, None, OFFICER).unwrap();
+        for (earlier, name) in officers.iter().enumerate() {
+            token
+                .create_user(access(&officer), name, Role::Officer, format!("pw-{name}").as_bytes())
+                .unwrap();
+            shareholders::own_password(&token, name);
+            if shareholders::part(&token, name) == Some(Part::Waits) {
+                token.request_reset(access(&officer), name).unwrap();
+                let mut others = officers[..earlier].iter();
+                while shareholders::part(&token, name) == Some(Part::Waits) {
+                    let other = shareholders::officer(&token, others.next().unwrap());
+                    token.approve_reset(access(&other), name).unwrap();
+                }
+            }
+        }
+        for name in ["user", "alice", "bob"] {
+            token.create_user(access(&officer), name, Role::User, format!("pw-{name}").as_bytes()).unwrap();
+        }
+        house
+    }
+
+    /// A token as another process would have it.
+    pub fn process(&self) -> Token {
+        Token::new(self.config.clone())
+    }
+}
+
+pub fn access(login: &Arc<Login>) -> Access<'_> {
+    Access { login: Some(login), write: true, session: 1 }
+}
+
+pub fn insert(token: &Token, access: Access<'_>, object: Object) -> Result<Handle> {
+    token.insert_all(access, vec![object], &|| Note::of(Event::Generate)).map(|handles| handles[0])
+}
+
+/// The headers of all objects. Logout counters are records of the same kind, but no objects.
+fn objects(store: &Store) -> Vec<crate::store::Header> {
+    let all = store.list(crate::store::Kind::Object).unwrap();
+    all.into_iter().filter(|header| !records::client::is_record(header)).collect()
+}
+
+/// The processor time of this thread, which does not count other work on the machine.
+pub fn processor_time() -> std::time::Duration {
+    let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
+    std::time::Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
+}
+
+const NOBODY: Access<'static> = Access { login: None, write: true, session: 1 };
+
+pub fn key(label: &str, private: bool) -> Object {
+    let template = vec![
+        (CKA_TOKEN, Value::Bool(true)),
+        (CKA_PRIVATE, Value::Bool(private)),
+        (CKA_LABEL, Value::Bytes(label.as_bytes().to_vec())),
+    ];
+    let asker = strongroom_model::object::template::Asker::User;
+    let draft = Draft::new(Origin::Generated, Some(CKO_SECRET_KEY), Some(CKK_AES), template, asker).unwrap();
+    draft.complete(vec![(CKA_VALUE, Value::Secret([7; 32][..].into()))]).unwrap()
+}
+
+/// A key that an officer may trust.
+pub fn wrapping_key(label: &str) -> Object {
+    let mut key = key(label, true);
+    for kind in [CKA_WRAP, CKA_LOCAL, CKA_ALWAYS_SENSITIVE, CKA_NEVER_EXTRACTABLE] {
+        key.set(kind, Value::Bool(true));
+    }
+    key
+}
+
+pub fn named(label: &str) -> strongroom_model::object::Template {
+    vec![(CKA_LABEL, Value::Bytes(label.as_bytes().to_vec()))]
+}
+
+#[test]
+fn users_see_their_own_and_officers_see_no_key() {
+    let house = House::new();
+    let token = house.process();
+    let alice = token.log_in(Role::User, None, b"alice:pw-alice").unwrap();
+    let bob = token.log_in(Role::User, Some("bob"), b"pw-bob").unwrap();
+    let officer = token.log_in(Role::Officer, None, OFFICER).unwrap();
+    let hers = insert(&token, access(&alice), key("hers", true)).unwrap();
+    let open = insert(&token, access(&alice), key("open", false)).unwrap();
+    assert_eq!(token.find(access(&alice), &named("hers")).unwrap(), [hers]);
+    for other in [Some(&bob), Some(&officer), None] {
+        let asker = Access { login: other, ..NOBODY };
+        assert!(token.find(asker, &named("hers")).unwrap().is_empty());
+        assert_eq!(token.object(asker, hers).err(), Some(Error::ObjectHandleInvalid));
+        assert_eq!(token.key(asker, hers).err(), Some(Error::KeyHandleInvalid));
+        assert!(token.destroy(asker, hers).is_err());
+        assert_eq!(token.find(asker, &named("open")).unwrap(), [open]);
+    }
+    assert_eq!(token.key(access(&officer), open).err(), Some(Error::KeyFunctionNotPermitted));
+    assert_eq!(insert(&token, NOBODY, key("open", false)).err(), Some(Error::UserNotLoggedIn));
+    assert_eq!(insert(&token, access(&officer), key("x", true)).err(), Some(Error::UserNotLoggedIn));
+    let reader = Access { write: false, ..access(&alice) };
+    assert_eq!(insert(&token, reader, key("x", true)).err(), Some(Error::SessionReadOnly));
+}
+
+#[test]
+fn a_reset_keeps_the_objects_and_ends_the_old_password_everywhere() {
+    let house = House::new();
+    let (here, there) = (house.process(), house.process());
+    let alice = here.log_in(Role::User, Some("alice"), b"pw-alice").unwrap();
+    insert(&here, access(&alice), key("kept", true)).unwrap();
+    there.log_in(Role::User, Some("alice"), b"pw-alice").unwrap();
+    let officer = there.log_in(Role::Officer, None, OFFICER).unwrap();
+    there.init_pin(access(&officer), b"alice:new-password").unwrap();
+    assert_eq!(here.log_in(Role::User, Some("alice"), b"pw-alice").err(), Some(Error::PinIncorrect));
+    let alice = here.log_in(Role::User, Some("alice"), b"new-password").unwrap();
+    assert_eq!(here.find(access(&alice), &named("kept")).unwrap().len(), 1);
+    assert_eq!(
+        here.create_user(access(&alice), "eve", Role::User, b"password").err(),
+        Some(Error::UserNotLoggedIn)
+    );
+    assert_eq!(
+        there.create_user(access(&officer), "e e", Role::User, b"password").err(),
+        Some(Error::ArgumentsBad)
+    );
+    assert_eq!(
+        there.create_user(access(&officer), "bob", Role::User, b"password").err(),
+        Some(Error::ArgumentsBad)
+    );
+}
+
+#[test]
+fn other_processes_changes_are_seen() {
+    let house = House::new();
+    let (here, there) = (house.process(), house.process());
+    let mine = here.log_in(Role::User, None, b"pw-user").unwrap();
+    let theirs = there.log_in(Role::User, None, b"pw-user").unwrap();
+    let handle = insert(&here, access(&mine), key("shared", true)).unwrap();
+    let far = there.find(access(&theirs), &named("shared")).unwrap()[0];
+    there.modify(access(&theirs), far, named("renamed")).unwrap();
+    assert_eq!(here.object(access(&mine), handle).unwrap().object().bytes(CKA_LABEL), b"renamed");
+    assert_eq!(here.find(access(&mine), &named("renamed")).unwrap(), [handle], "the handle stays");
+    there.destroy(access(&theirs), far).unwrap();
+    assert_eq!(here.object(access(&mine), handle).err(), Some(Error::ObjectHandleInvalid));
+    assert!(here.find(access(&mine), &named("renamed")).unwrap().is_empty());
+    // Another process initialises the token anew: the old login opens nothing.
+    there.initialize(OFFICER, "anew").unwrap();
+    assert!(insert(&here, access(&mine), key("late", true)).is_err());
+    assert!(here.log_in(Role::User, None, b"pw-user").is_err());
+    assert_eq!(here.info().unwrap().label, "anew");
+}
+
+/// Threat model, "The token's file": the file
+#[test]
+fn a_stolen_file_without_its_seal_key_says_nothing() {
+    let house = House::new();
+    let mut thief = house.config.clone();
+    thief.seal = SealConfig::KeyFile(house.config.path.with_extension("other"));
+    let token = Token::new(thief);
+    assert_eq!(token.ready().err(), Some(Error::TokenNotRecognized));
+    assert!(token.users().is_err());
+    assert!(token.log_in(Role::User, Some("alice"), b"pw-alice").is_err());
+}
+
+#[test]
+fn a_session_without_objects_ends_without_a_mark() {
+    let house = House::new();
+    let token = house.process();
+    let user = token.log_in(Role::User, None, b"pw-user").unwrap();
+    let mine = Access { session: 7, ..access(&user) };
+    let template = vec![(CKA_TOKEN, Value::Bool(false))];
+    let asker = strongroom_model::object::template::Asker::User;
+    let draft = Draft::new(Origin::Generated, Some(CKO_SECRET_KEY), Some(CKK_AES), template, asker).unwrap();
+    let object = draft.complete(vec![(CKA_VALUE, Value::Secret([7; 32][..].into()))]).unwrap();
+    let handle = insert(&token, mine, object).unwrap();
+    let before = token.generation();
+    token.close_session(8);
+    assert_eq!(token.generation(), before, "others' keys stay looked up");
+    assert!(token.object(mine, handle).is_ok());
+    token.close_session(7);
+    assert!(token.generation() > before);
+    assert_eq!(token.object(mine, handle).err(), Some(Error::ObjectHandleInvalid));
+    assert!(token.find(mine, &Vec::new()).unwrap().iter().all(|found| *found != handle));
+}

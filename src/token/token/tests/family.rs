@@ -1,0 +1,135 @@
+//! A key is all its versions: what its owner says of it holds for each of them, from then on.
+
+use super::*;
+use strongroom_model::object::Template;
+use strongroom_model::object::attribute::*;
+
+fn person(token: &Token, name: &str) -> Arc<Login> {
+    token.log_in(Role::User, Some(name), format!("pw-{name}").as_bytes()).unwrap()
+}
+
+fn set(kind: u64, value: Value) -> Template {
+    vec![(kind, value)]
+}
+
+fn suspended(value: bool) -> Template {
+    set(CKA_STRONGROOM_SUSPENDED, Value::Bool(value))
+}
+
+/// A key of alice's with three versions, the first one first, and who uses it.
+struct Family {
+    token: Token,
+    alice: Arc<Login>,
+    bob: Arc<Login>,
+    versions: Vec<Handle>,
+    _house: House,
+}
+
+impl Family {
+    fn new() -> Family {
+        let house = House::new();
+        let token = house.process();
+        let (alice, bob) = (person(&token, "alice"), person(&token, "bob"));
+        let first = insert(&token, access(&alice), key("k", true)).unwrap();
+        let second = token.rotate(access(&alice), first).unwrap().key;
+        let third = token.rotate(access(&alice), second).unwrap().key;
+        Family { token, alice, bob, versions: vec![first, second, third], _house: house }
+    }
+
+    fn in_place(&self) -> Handle {
+        self.versions[2]
+    }
+
+    /// Which versions somebody may use.
+    fn used_by(&self, login: &Arc<Login>) -> Vec<usize> {
+        let uses = |at: &usize| self.token.key(access(login), self.versions[*at]).is_ok();
+        (0..self.versions.len()).filter(uses).collect()
+    }
+
+    /// The same session as of `alice`, for one version at a time.
+    fn alone(&self) -> Access<'_> {
+        self.token.change_one_version(2);
+        Access { session: 2, ..access(&self.alice) }
+    }
+}
+
+#[test]
+fn a_share_is_of_all_versions_and_so_is_its_end() {
+    let family = Family::new();
+    let (token, alice, bob) = (&family.token, access(&family.alice), &family.bob);
+    token.share(alice, family.in_place(), &["bob"]).unwrap();
+    assert_eq!(family.used_by(bob), [0, 1, 2]);
+    token.unshare(alice, family.versions[1], &["bob"]).unwrap();
+    assert_eq!(family.used_by(bob), [0, 2], "another version is meant alone");
+    token.unshare(alice, family.in_place(), &["bob"]).unwrap();
+    assert!(family.used_by(bob).is_empty());
+    token.share(family.alone(), family.in_place(), &["bob"]).unwrap();
+    assert_eq!(family.used_by(bob), [2]);
+    token.share(alice, family.in_place(), &["bob"]).unwrap();
+    assert_eq!(family.used_by(bob), [0, 1, 2]);
+    assert!(token.verify(&mut |_, _| {}).unwrap().faults.is_empty());
+}
+
+#[test]
+fn a_suspended_key_stays_so_through_rotations() {
+    let mut family = Family::new();
+    family.token.modify(access(&family.alice), family.in_place(), suspended(true)).unwrap();
+    assert!(family.used_by(&family.alice).is_empty());
+    let next = family.token.rotate(access(&family.alice), family.in_place()).unwrap();
+    family.versions.push(next.key);
+    assert!(family.used_by(&family.alice).is_empty(), "a timer that rotates keys resumes none");
+    let (token, alice) = (&family.token, access(&family.alice));
+    token.modify(alice, family.versions[0], suspended(false)).unwrap();
+    assert_eq!(family.used_by(&family.alice), [0]);
+    token.modify(alice, next.key, suspended(false)).unwrap();
+    assert_eq!(family.used_by(&family.alice), [0, 1, 2, 3]);
+}
+
+#[test]
+fn a_day_that_is_over_is_the_old_versions() {
+    let family = Family::new();
+    let (token, alice) = (&family.token, access(&family.alice));
+    let end = |handle| token.attributes(alice, handle, &[CKA_END_DATE]).unwrap().remove(0).unwrap();
+    let day = |text: &[u8; 8]| Value::Date(Some(*text));
+    token.modify(alice, family.in_place(), set(CKA_END_DATE, day(b"29990101"))).unwrap();
+    let next = token.rotate(alice, family.in_place()).unwrap().key;
+    assert_eq!(end(next), day(b"29990101"), "a day to come is that of the next version, too");
+    token.modify(alice, next, set(CKA_END_DATE, day(b"20000101"))).unwrap();
+    let last = token.rotate(alice, next).unwrap().key;
+    assert_eq!((end(last), end(next)), (Value::Date(None), day(b"20000101")));
+    let later = token.modify(alice, next, set(CKA_END_DATE, day(b"29990101")));
+    assert_eq!(later, Err(Error::AttributeReadOnly), "a replaced version gets no time back");
+}
+
+#[test]
+fn a_key_is_given_away_whole() {
+    let family = Family::new();
+    let (token, alice) = (&family.token, access(&family.alice));
+    token.transfer(alice, family.in_place(), "bob").unwrap();
+    assert!(family.used_by(&family.alice).is_empty());
+    assert_eq!(family.used_by(&family.bob), [0, 1, 2]);
+    let versions = token.versions(access(&family.bob), family.in_place()).unwrap();
+    assert_eq!(versions, family.versions);
+}
+
+#[test]
+fn a_copy_in_a_session_is_used_as_long_as_its_original() {
+    let family = Family::new();
+    let (token, alice) = (&family.token, access(&family.alice));
+    let audited = set(CKA_STRONGROOM_AUDIT_USE, Value::Bool(true));
+    token.modify(alice, family.in_place(), audited).unwrap();
+    let unseen = [set(CKA_TOKEN, Value::Bool(false)), set(CKA_STRONGROOM_AUDIT_USE, Value::Bool(false))];
+    assert_eq!(token.copy(alice, family.in_place(), unseen.concat()).err(), Some(Error::AttributeReadOnly));
+    let (copy, _) = token.copy(alice, family.in_place(), unseen[0].clone()).unwrap();
+    let copy = insert(token, alice, copy).unwrap();
+    token.copied(family.in_place(), copy);
+    assert!(token.key(alice, copy).unwrap().audits_use());
+    token.modify(alice, family.in_place(), suspended(true)).unwrap();
+    assert_eq!(token.key(alice, copy).err(), Some(Error::KeyFunctionNotPermitted));
+    token.modify(alice, family.in_place(), suspended(false)).unwrap();
+    assert!(token.key(alice, copy).unwrap().may(CKA_ENCRYPT));
+    token.rotate(alice, family.in_place()).unwrap();
+    assert!(!token.key(alice, copy).unwrap().may(CKA_ENCRYPT), "a replaced key makes nothing new");
+    token.destroy(alice, family.in_place()).unwrap();
+    assert_eq!(token.key(alice, copy).err(), Some(Error::KeyHandleInvalid));
+}

@@ -1,0 +1,336 @@
+//! Copying keys and users between two clones.
+
+use super::*;
+use crate::store::RecordRow;
+use crate::token::Taken;
+use strongroom_model::Id;
+use strongroom_model::config::ResetPolicy;
+
+struct Clones {
+    _folder: tempfile::TempDir,
+    house: House,
+    here: Token,
+    there: Token,
+}
+
+impl Clones {
+    /// Both have the people of `house`.
+    fn of(house: House) -> Clones {
+        let here = house.process();
+        let folder = tempfile::tempdir().unwrap();
+        let config =
+            SlotConfig { reset_policy: here.config.reset_policy, ..SlotConfig::for_test(folder.path()) };
+        let there = Token::new(config);
+        there.clone_of(&here, "there").unwrap();
+        Clones { _folder: folder, house, here, there }
+    }
+
+    fn new() -> Clones {
+        Clones::of(House::new())
+    }
+
+    fn user(&self, name: &str) -> Result<Taken> {
+        let (here, there) = (officer(&self.here), officer(&self.there));
+        self.here.replicate_user(access(&here), name, &self.there, access(&there))
+    }
+
+    /// The owner copies the key.
+    fn key(&self, name: &str, label: &str) -> Result<Taken> {
+        let (here, there) = (person(&self.here, name), person(&self.there, name));
+        let handle = self.here.find(access(&here), &named(label)).unwrap()[0];
+        one(self.here.replicate(access(&here), &[handle], &self.there, access(&there)))
+    }
+
+    /// An officer copies an object.
+    fn record(&self, id: Id) -> Result<Taken> {
+        let (here, there) = (officer(&self.here), officer(&self.there));
+        one(self.here.replicate_records(access(&here), &[id], &self.there, access(&there)))
+    }
+}
+
+/// The result of copying one object.
+fn one(results: Result<Vec<Taken>>) -> Result<Taken> {
+    results.map(|results| results[0])
+}
+
+fn officer(token: &Token) -> Arc<Login> {
+    token.log_in(Role::Officer, None, OFFICER).unwrap()
+}
+
+fn person(token: &Token, name: &str) -> Arc<Login> {
+    token.log_in(Role::User, Some(name), format!("pw-{name}").as_bytes()).unwrap()
+}
+
+fn make(token: &Token, name: &str, label: &str) -> (Handle, Id) {
+    let login = person(token, name);
+    let handle = insert(token, access(&login), key(label, true)).unwrap();
+    (handle, token.resolve(access(&login), handle).unwrap().0.unwrap().header.id)
+}
+
+fn value(token: &Token, login: &Arc<Login>, label: &str) -> Option<Vec<u8>> {
+    let handle = *token.find(access(login), &named(label)).unwrap().first()?;
+    Some(token.object(access(login), handle).unwrap().object().bytes(CKA_VALUE).to_vec())
+}
+
+fn row(token: &Token, id: Id) -> Option<RecordRow> {
+    token.store().unwrap().whole(id).unwrap()
+}
+
+fn events(token: &Token, wanted: &str) -> usize {
+    let (mut count, boss) = (0, officer(token));
+    token
+        .audit_lines(access(&boss), 1, |entry, _| {
+            count += usize::from(entry.event == wanted);
+            true
+        })
+        .unwrap();
+    count
+}
+
+#[test]
+fn a_key_goes_with_owner_shares_and_version() {
+    let clones = Clones::new();
+    let (handle, id) = make(&clones.here, "alice", "hers");
+    let alice = person(&clones.here, "alice");
+    clones.here.share(access(&alice), handle, &["bob"]).unwrap();
+    assert_eq!(value(&clones.there, &person(&clones.there, "alice"), "hers"), None, "by itself nothing goes");
+    assert_eq!(clones.key("alice", "hers"), Ok(Taken::Done));
+    assert_eq!(row(&clones.there, id), row(&clones.here, id));
+    for name in ["alice", "bob"] {
+        assert_eq!(value(&clones.there, &person(&clones.there, name), "hers"), Some(vec![7; 32]));
+    }
+    assert_eq!(clones.key("alice", "hers"), Ok(Taken::Same));
+    // A later version replaces the copy. An older one does not replace a newer one.
+    clones.here.modify(access(&alice), handle, named("newer")).unwrap();
+    assert_eq!(clones.key("alice", "newer"), Ok(Taken::Done));
+    let her = person(&clones.there, "alice");
+    let there = clones.there.find(access(&her), &named("newer")).unwrap()[0];
+    clones.there.modify(access(&her), there, named("newest")).unwrap();
+    clones.there.modify(access(&her), there, named("newest of all")).unwrap();
+    assert_eq!(clones.key("alice", "newer"), Err(Error::ActionProhibited));
+    assert!(value(&clones.there, &her, "newest of all").is_some());
+    // Nor does it bring back a destroyed one.
+    clones.there.destroy(access(&her), there).unwrap();
+    assert_eq!(clones.key("alice", "newer"), Err(Error::ActionProhibited));
+    let counts = [events(&clones.here, "replicated-out"), events(&clones.there, "replicated-in")];
+    assert_eq!(counts, [2, 2], "what was refused left nothing in either log");
+    assert_eq!(clones.there.verify(&mut |_, _| {}).unwrap().faults, Vec::<String>::new());
+}
+
+#[test]
+fn only_owners_and_officers_take_keys_there() {
+    let clones = Clones::new();
+    let (handle, id) = make(&clones.here, "alice", "hers");
+    let alice = person(&clones.here, "alice");
+    clones.here.share(access(&alice), handle, &["bob"]).unwrap();
+    let (bob, his) = (person(&clones.here, "bob"), person(&clones.there, "bob"));
+    let shared = clones.here.find(access(&bob), &named("hers")).unwrap()[0];
+    let refused = clones.here.replicate(access(&bob), &[shared], &clones.there, access(&his));
+    assert_eq!(refused, Err(Error::ActionProhibited), "a sharer");
+    // By the id, too. It is not enough to be the owner or an officer at one of the two tokens.
+    let hers = person(&clones.there, "alice");
+    let (boss, chief) = (officer(&clones.here), officer(&clones.there));
+    for (login, there) in [(&bob, &his), (&bob, &hers), (&bob, &chief), (&alice, &his), (&boss, &his)] {
+        let refused = clones.here.replicate_records(access(login), &[id], &clones.there, access(there));
+        assert_eq!(refused, Err(Error::ObjectHandleInvalid));
+    }
+    let nobody = clones.here.replicate_records(NOBODY, &[id], &clones.there, access(&chief));
+    assert_eq!(nobody, Err(Error::UserNotLoggedIn));
+    let reader = Access { write: false, ..access(&alice) };
+    let refused = clones.here.replicate(reader, &[handle], &clones.there, access(&hers));
+    assert_eq!(refused, Err(Error::SessionReadOnly));
+    assert_eq!(row(&clones.there, id), None);
+    assert_eq!(clones.record(id), Ok(Taken::Done), "an officer, who never sees it");
+    assert!(value(&clones.there, &hers, "hers").is_some());
+    for name in ["alice", "nobody"] {
+        let by_user = clones.here.replicate_user(access(&alice), name, &clones.there, access(&hers));
+        assert_eq!(by_user, Err(Error::UserNotLoggedIn));
+    }
+}
+
+#[test]
+fn a_key_waits_for_its_people() {
+    let clones = Clones::new();
+    let boss = officer(&clones.here);
+    for name in ["carol", "dave"] {
+        clones.here.create_user(access(&boss), name, Role::User, format!("pw-{name}").as_bytes()).unwrap();
+    }
+    let (handle, id) = make(&clones.here, "carol", "hers");
+    let carol = person(&clones.here, "carol");
+    clones.here.share(access(&carol), handle, &["dave"]).unwrap();
+    let take = || clones.record(id);
+    assert_eq!(take(), Err(Error::ActionProhibited), "no owner");
+    assert_eq!(clones.user("carol"), Ok(Taken::Done));
+    assert_eq!(take(), Err(Error::ActionProhibited), "no sharer");
+    assert_eq!(clones.user("dave"), Ok(Taken::Done));
+    assert_eq!(clones.user("dave"), Ok(Taken::Same));
+    assert_eq!(take(), Ok(Taken::Done));
+    for name in ["carol", "dave"] {
+        assert_eq!(value(&clones.there, &person(&clones.there, name), "hers"), Some(vec![7; 32]));
+    }
+    // A password that an officer gives keeps the keys, and can be copied.
+    clones.here.reset_password(access(&boss), "carol", b"pw-later").unwrap();
+    assert_eq!(clones.user("carol"), Ok(Taken::Done));
+    assert!(clones.there.log_in(Role::User, Some("carol"), b"pw-carol").is_err());
+    let hers = clones.there.log_in(Role::User, Some("carol"), b"pw-later").unwrap();
+    assert!(value(&clones.there, &hers, "hers").is_some());
+}
+
+/// The user chooses a password, which brings new keys. It is the same one again.
+fn own(token: &Token, name: &str) {
+    let (login, password) = (person(token, name), format!("pw-{name}").into_bytes());
+    token.set_pin(access(&login), &password, &password).unwrap().expect("new keys");
+}
+
+#[test]
+fn keys_reach_users_who_have_other_keys_there() {
+    for policy in [ResetPolicy::Keeps, ResetPolicy::Destroys] {
+        let clones = Clones::of(House::of(policy, &[]));
+        let alice = person(&clones.here, "alice");
+        for label in ["before", "by her", "by an officer"] {
+            let (handle, _) = make(&clones.here, "alice", label);
+            clones.here.share(access(&alice), handle, &["bob"]).unwrap();
+        }
+        assert_eq!(clones.key("alice", "before"), Ok(Taken::Done));
+        own(&clones.here, "alice");
+        own(&clones.there, "bob");
+        let opens = |label: &str| {
+            ["alice", "bob"].map(|name| value(&clones.there, &person(&clones.there, name), label).is_some())
+        };
+        assert_eq!(clones.key("alice", "by her"), Ok(Taken::Done), "{policy:?}");
+        assert_eq!(clones.key("alice", "by her"), Ok(Taken::Same), "{policy:?}");
+        assert_eq!((opens("before"), opens("by her")), ([true; 2], [true; 2]), "{policy:?}");
+        // With policy `keeps`, an officer can open it for them.
+        let alice = person(&clones.here, "alice");
+        let handle = clones.here.find(access(&alice), &named("by an officer")).unwrap()[0];
+        let id = clones.here.resolve(access(&alice), handle).unwrap().0.unwrap().header.id;
+        let keeps = policy == ResetPolicy::Keeps;
+        let taken = if keeps { Ok(Taken::Done) } else { Err(Error::ActionProhibited) };
+        assert_eq!((clones.record(id), opens("by an officer")), (taken, [keeps; 2]));
+        // She goes there with her new keys, if they open all that she has there.
+        assert_eq!(clones.user("alice"), taken, "{policy:?}");
+        assert_eq!((opens("before"), opens("by her")), ([true; 2], [true; 2]), "{policy:?}");
+        assert_eq!(clones.there.verify(&mut |_, _| {}).unwrap().faults, Vec::<String>::new());
+    }
+}
+
+#[test]
+fn an_officer_names_a_key_and_all_versions_go() {
+    let clones = Clones::new();
+    let alice = person(&clones.here, "alice");
+    let (first, id) = make(&clones.here, "alice", "orders");
+    let second = clones.here.rotate(access(&alice), first).unwrap().key;
+    let third = clones.here.rotate(access(&alice), second).unwrap().key;
+    let ids = [first, second, third]
+        .map(|handle| clones.here.resolve(access(&alice), handle).unwrap().0.unwrap().header.id);
+    assert_eq!(ids[0], id);
+    let versions = |id| {
+        let mut versions = clones.here.versions_of_record(access(&officer(&clones.here)), id).unwrap();
+        versions.sort_unstable();
+        versions
+    };
+    let mut all = ids.to_vec();
+    all.sort_unstable();
+    assert!(ids.iter().all(|id| versions(*id) == all));
+    clones.here.destroy(access(&alice), first).unwrap();
+    all.retain(|one| *one != id);
+    assert_eq!(versions(ids[1]), all, "the first one is known from the log");
+    assert_eq!(clones.here.versions_of_record(access(&alice), id).err(), Some(Error::ObjectHandleInvalid));
+}
+
+#[test]
+fn trust_that_ended_there_does_not_come_back() {
+    let clones = Clones::new();
+    let alice = person(&clones.here, "alice");
+    let mut wrapping = key("wrapping", true);
+    for (kind, value) in
+        [(CKA_WRAP, true), (CKA_LOCAL, true), (CKA_ALWAYS_SENSITIVE, true), (CKA_NEVER_EXTRACTABLE, true)]
+    {
+        wrapping.set(kind, Value::Bool(value));
+    }
+    let handle = insert(&clones.here, access(&alice), wrapping).unwrap();
+    let id = clones.here.resolve(access(&alice), handle).unwrap().0.unwrap().header.id;
+    clones.here.trust(access(&officer(&clones.here)), id, true).unwrap();
+    assert_eq!(clones.key("alice", "wrapping"), Ok(Taken::Done));
+    let trusted = |token: &Token| {
+        let login = person(token, "alice");
+        let found = token.find(access(&login), &named("wrapping")).unwrap()[0];
+        token.object(access(&login), found).unwrap().object().flag(CKA_TRUSTED)
+    };
+    assert!(trusted(&clones.there));
+    clones.there.trust(access(&officer(&clones.there)), id, false).unwrap();
+    for value in [b"a", b"b", b"c"] {
+        clones.here.modify(access(&alice), handle, vec![(CKA_ID, Value::Bytes(value.to_vec()))]).unwrap();
+    }
+    assert_eq!(clones.key("alice", "wrapping"), Ok(Taken::Done));
+    assert_eq!((trusted(&clones.here), trusted(&clones.there)), (true, false));
+}
+
+#[test]
+fn a_user_comes_with_the_way_back_to_his_keys() {
+    let clones = Clones::new();
+    // The clone has another reset key by now, because one of its officers was deleted.
+    let chief = officer(&clones.there);
+    clones.there.create_user(access(&chief), "leaving", Role::Officer, b"pw-leaving").unwrap();
+    clones.there.delete_user(access(&chief), "leaving", false).unwrap();
+    let boss = officer(&clones.here);
+    clones.here.create_user(access(&boss), "carol", Role::User, b"pw-carol").unwrap();
+    make(&clones.here, "carol", "hers");
+    assert_eq!(clones.user("carol"), Ok(Taken::Done));
+    assert_eq!(clones.key("carol", "hers"), Ok(Taken::Done));
+    clones.there.reset_password(access(&officer(&clones.there)), "carol", b"pw-there").unwrap();
+    let carol = clones.there.log_in(Role::User, Some("carol"), b"pw-there").unwrap();
+    assert_eq!(value(&clones.there, &carol, "hers"), Some(vec![7; 32]));
+    // An older password does not replace a newer one, and a user does not replace another one with the same name.
+    assert_eq!(clones.user("carol"), Err(Error::ActionProhibited));
+    clones.there.log_in(Role::User, Some("carol"), b"pw-there").unwrap();
+    for token in [&clones.here, &clones.there] {
+        token.create_user(access(&officer(token)), "twice", Role::User, b"pw-twice").unwrap();
+    }
+    assert_eq!(clones.user("twice"), Err(Error::ActionProhibited));
+    assert_eq!(clones.user("nobody"), Err(Error::ArgumentsBad));
+    // A user who was deleted there stays deleted.
+    clones.there.delete_user(access(&officer(&clones.there)), "bob", true).unwrap();
+    assert_eq!(clones.user("bob"), Err(Error::ActionProhibited));
+    // An officer who was copied can work there at once, and give passwords.
+    clones.here.create_user(access(&boss), "second", Role::Officer, b"pw-second").unwrap();
+    assert_eq!(clones.user("second"), Ok(Taken::Done));
+    let second = clones.there.log_in(Role::Officer, Some("second"), b"pw-second").unwrap();
+    clones.there.reset_password(access(&second), "carol", b"pw-third").unwrap();
+    assert_eq!(clones.there.verify(&mut |_, _| {}).unwrap().faults, Vec::<String>::new());
+}
+
+#[test]
+fn an_officer_of_a_quorum_comes_without_a_part() {
+    let policy = strongroom_model::config::ResetPolicy::Quorum { threshold: 2 };
+    let clones = Clones::of(House::of(policy, &["first", "second"]));
+    let boss = officer(&clones.here);
+    let first = shareholders::officer(&clones.here, "first");
+    clones.here.create_user(access(&boss), "third", Role::Officer, b"pw-third").unwrap();
+    shareholders::own_password(&clones.here, "third");
+    clones.here.request_reset(access(&boss), "third").unwrap();
+    clones.here.approve_reset(access(&first), "third").unwrap();
+    assert_eq!(shareholders::part(&clones.here, "third"), Some(Part::Holds));
+    assert_eq!(clones.user("third"), Ok(Taken::Done));
+    assert_eq!(
+        shareholders::part(&clones.there, "third"),
+        Some(Part::Given),
+        "the officers there say so, or not"
+    );
+}
+
+#[test]
+fn only_clones_replicate() {
+    let (clones, other) = (Clones::new(), House::new());
+    let (_, id) = make(&clones.here, "alice", "hers");
+    let stranger = other.process();
+    let (boss, chief) = (officer(&clones.here), officer(&stranger));
+    let take = clones.here.replicate_records(access(&boss), &[id], &stranger, access(&chief));
+    assert_eq!(take, Err(Error::ActionProhibited), "another seal key");
+    let user = clones.here.replicate_user(access(&boss), "alice", &stranger, access(&chief));
+    assert_eq!(user, Err(Error::ActionProhibited));
+    let same = clones.house.process();
+    let itself = officer(&same);
+    let take = clones.here.replicate_records(access(&boss), &[id], &same, access(&itself));
+    assert_eq!(take, Err(Error::ActionProhibited));
+}

@@ -1,0 +1,135 @@
+//! Transactions of the token's file: the audit entries that they write, and when a change counts as done.
+
+use crate::audit::syslog;
+use crate::store::{Change, Commit, Fate, Header, Store, sync_lock};
+use crate::token::{Token, marks};
+use std::time::{Duration, Instant};
+use strongroom_base::error::{Error, Result};
+use strongroom_model::config::{ClusterConfig, Durability};
+
+/// How far a change must have come before its caller gets an answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::token) enum Durable {
+    /// As the configuration says: to this host's disk, or to the cluster's majority.
+    AsConfigured,
+    /// As the configuration says, but only to this host's disk if this session asked for that
+    /// ([`Token::change_locally`]).
+    ForSession(u64),
+    /// To this host's disk.
+    OnDisk,
+    /// Into the file, perhaps not onto the disk. A power failure may undo the change, together with everything after
+    /// it.
+    InOrder,
+}
+
+impl Token {
+    /// Runs one transaction. After the commit, its audit entries go to the system's logger, and the agent is woken if
+    /// the cluster's other members need the change.
+    ///
+    /// Only a change that waits for the majority fails in these ways:
+    /// * `TokenWriteProtected`: the majority cannot be reached, and nothing was done.
+    /// * `Pending`: the change is done here, but the majority did not confirm it in time.
+    /// * `FunctionFailed`: another member changed the same record first.
+    pub(in crate::token) fn write<T>(
+        &self,
+        store: &Store,
+        durable: Durable,
+        work: impl FnOnce(&mut Change<'_>) -> Result<T>,
+    ) -> Result<T> {
+        let commit = if durable == Durable::InOrder { Commit::InOrder } else { Commit::Durable };
+        match self.majority_for(store, durable) {
+            Some(cluster) => self.write_to_majority(store, cluster, work),
+            None => self.commit(store, commit, work).map(|(result, _)| result),
+        }
+    }
+
+    /// The cluster whose majority must have the change; `None` when this host is enough.
+    fn majority_for(&self, store: &Store, durable: Durable) -> Option<&ClusterConfig> {
+        let cluster = self.config.cluster.as_ref()?;
+        let waits = match durable {
+            Durable::AsConfigured => true,
+            Durable::ForSession(session) => !self.index.read().is_local(session),
+            Durable::OnDisk | Durable::InOrder => false,
+        };
+        let is_member = || store.member_id().is_ok_and(|member| member.is_some());
+        (waits && cluster.durability == Durability::Quorum && is_member()).then_some(cluster)
+    }
+
+    fn write_to_majority<T>(
+        &self,
+        store: &Store,
+        cluster: &ClusterConfig,
+        work: impl FnOnce(&mut Change<'_>) -> Result<T>,
+    ) -> Result<T> {
+        let until = Instant::now() + Duration::from_millis(cluster.quorum_timeout_ms);
+        let mut pending_write = self.majority_writer.ready(self, cluster, until);
+        let (result, pending) = self.commit(store, Commit::Durable, |change| {
+            let result = work(change)?;
+            // A change that the other members do not need works without them.
+            if change.has_news() {
+                pending_write.as_ref().map_err(|error| *error)?;
+            }
+            Ok(result)
+        })?;
+        if let (Ok(pending_write), false) = (&mut pending_write, pending.is_empty()) {
+            match pending_write.await_fate(store, &pending, until)? {
+                Fate::Sent => {}
+                Fate::Overruled => {
+                    return Err(Error::FunctionFailed.because("another host changed the same first"));
+                }
+                Fate::Pending => {
+                    let why = "kept here; the cluster's majority has not confirmed it";
+                    return Err(Error::Pending.because(why));
+                }
+            }
+        }
+        Ok(result)
+    }
+
+    /// From now on, changes through this session are done when this host has them, whatever the configuration says.
+    pub fn change_locally(&self, session: u64) {
+        self.index.write().set_local(session);
+    }
+
+    /// Commits on this host. Answers the headers of the records that the other members need, too.
+    fn commit<T>(
+        &self,
+        store: &Store,
+        commit: Commit,
+        work: impl FnOnce(&mut Change<'_>) -> Result<T>,
+    ) -> Result<(T, Vec<Header>)> {
+        let repeats = std::mem::take(&mut *self.repeats.write());
+        let mut lines = Vec::new();
+        let result = store.write_as(commit, |change| {
+            repeats.notes().into_iter().try_for_each(|note| change.enter(note))?;
+            let result = work(change)?;
+            if self.config.audit_syslog.is_some() {
+                lines = change.lines().to_vec();
+            }
+            Ok(result)
+        });
+        if let Ok((_, done)) = &result {
+            marks::note(done);
+            if !done.pending.is_empty() {
+                sync_lock::ring(&self.config.path);
+            }
+        }
+        match (&result, &self.config.audit_syslog) {
+            (Err(_), _) => self.repeats.write().add(repeats),
+            (Ok(_), Some(socket)) if !lines.is_empty() => syslog::send(socket, &lines),
+            _ => {}
+        }
+        result.map(|(result, done)| (result, done.pending))
+    }
+}
+
+/// For work that the next login does as well: a full disk must not keep anybody out.
+pub(in crate::token) fn unless_full(written: Result<()>) -> Result<()> {
+    match written {
+        Err(Error::DeviceMemory) => {
+            log::warn!("the disk is full, so this is left out for now");
+            Ok(())
+        }
+        other => other,
+    }
+}
