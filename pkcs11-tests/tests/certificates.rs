@@ -7,6 +7,8 @@ mod expiry;
 mod names;
 #[path = "certificates/requests.rs"]
 mod requests;
+#[path = "certificates/second_week.rs"]
+mod second_week;
 mod vault;
 
 use vault::Vault;

@@ -86,7 +86,7 @@ pub enum Command {
     Sign(sign::Sign),
     /// Delete a certificate. Only who imported it or an officer can.
     Delete {
-        /// The certificate's label or its id.
+        /// The label or id of the certificate, or of its key if that has only one.
         certificate: String,
     },
 }
@@ -184,11 +184,11 @@ impl Run for Command {
                 let value = bytes(&session, found, CKA_VALUE)?;
                 let all = if *chain { lookup::chain(&session, value)? } else { vec![value] };
                 let text: String = all.into_iter().map(|der| pem::encode("CERTIFICATE", der)).collect();
-                out.write("certificate", &text, json!({ "certificate": certificate, "pem": text }))
+                out.write(context, "certificate", &text, json!({ "certificate": certificate, "pem": text }))
             }
             Command::Delete { certificate } => {
                 let session = context.log_in(None)?.session;
-                let found = lookup::by_name(&session, certificate)?;
+                let found = lookup::by_name_or_only_of_key(&session, certificate)?;
                 if ask::is_somebody_there()
                     && ask::answer(format!("Delete the certificate {certificate}? [yes/no] ")) != "yes"
                 {

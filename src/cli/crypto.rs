@@ -160,7 +160,7 @@ impl Work {
         let usage = self.usage(context, Purpose::Encrypt)?;
         let mechanism = usage.0.mechanism;
         let task = self.task(context, Purpose::Encrypt, usage)?;
-        let mut sink = Sink::new(self.out.as_deref(), Contents::Public, context.options.json)?;
+        let mut sink = Sink::new(self.out.as_deref(), Contents::Public, context)?;
         task.run(context, &mut |part| sink.write(part))?;
         sink.answer("ciphertext", self.fields(mechanism, "ciphertext"), "")
     }
@@ -169,7 +169,7 @@ impl Work {
         let usage = self.usage(context, Purpose::Decrypt)?;
         let mechanism = usage.0.mechanism;
         let task = self.task(context, Purpose::Decrypt, usage)?;
-        let mut sink = Sink::new(self.out.as_deref(), Contents::Secret, context.options.json)?;
+        let mut sink = Sink::new(self.out.as_deref(), Contents::Secret, context)?;
         let version = task.open(context, &mut |part| sink.write(part))?;
         let mut told = self.fields(mechanism, "plaintext");
         if let Some(version) = version {
@@ -192,7 +192,7 @@ impl Work {
             ),
             (Format::Raw, false) => (raw, ""),
         };
-        let mut sink = Sink::new(self.out.as_deref(), Contents::Public, context.options.json)?;
+        let mut sink = Sink::new(self.out.as_deref(), Contents::Public, context)?;
         sink.write(&result)?;
         sink.answer("signature", self.fields(mechanism, "signature"), remark)
     }

@@ -1,12 +1,14 @@
 //! Output files. [`create_new`] never overwrites one. A [`Draft`] replaces one as a whole or not at all: whoever had it keeps
 //! the last good copy if the disk is full.
 
+use crate::context::Context;
 use crate::output::Failure;
 use crate::system::{self, real_path};
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use strongroom_base::path::folder_of;
+use strongroom_model::config::Config;
 use tempfile::{Builder, NamedTempFile};
 
 /// What a file holds, which decides the permissions of a new one.
@@ -58,6 +60,57 @@ pub fn unwritable(path: &Path, error: &io::Error) -> Failure {
     }
 }
 
+/// Refuses an output file that the configuration depends on: overwriting it would lose keys, or the access to them.
+pub fn check_output(context: &mut Context, path: &Path) -> Result<(), Failure> {
+    match protected_files(context)?.into_iter().find(|(protected, _)| is_same_file(path, protected)) {
+        Some((_, what)) => {
+            Err(Failure::new(format!("{} is {what}, and was not overwritten.", path.display()))
+                .next("name another file with --out."))
+        }
+        None => Ok(()),
+    }
+}
+
+/// The configuration and the files of all its slots, each with a description.
+fn protected_files(context: &mut Context) -> Result<Vec<(PathBuf, String)>, Failure> {
+    let mut files = Vec::new();
+    let mut add = |path: Option<&Path>, what: String| files.extend(path.map(|path| (path.to_owned(), what)));
+    add(context.options.config.clone().or_else(Config::place).as_deref(), "the configuration".into());
+    let config = context.config()?;
+    for slot in &config.slots {
+        let id = slot.id;
+        // SQLite keeps its files beside the target of a symbolic link.
+        let token = real_path(&slot.path).unwrap_or_else(|_| slot.path.clone());
+        for suffix in ["", "-wal", "-shm"] {
+            let mut name = token.clone().into_os_string();
+            name.push(suffix);
+            add(Some(Path::new(&name)), format!("a file of the token in slot {id}"));
+        }
+        add(slot.seal.file(), format!("the seal key or passphrase file of slot {id}"));
+        let cluster_key = slot.cluster.as_ref().map(|cluster| cluster.key.as_path());
+        add(cluster_key, format!("the etcd client key of slot {id}"));
+    }
+    for slot in &config.remote {
+        add(slot.identity.as_deref(), format!("this client's identity file for slot {}", slot.id));
+    }
+    Ok(files)
+}
+
+/// Whether two paths name one file, also through links. The file need not exist: SQLite's come and go.
+fn is_same_file(one: &Path, other: &Path) -> bool {
+    #[cfg(unix)]
+    if let (Ok(one), Ok(other)) = (one.metadata(), other.metadata()) {
+        use std::os::unix::fs::MetadataExt;
+        return one.is_file() && (one.dev(), one.ino()) == (other.dev(), other.ino());
+    }
+    let resolved = |path: &Path| {
+        path.canonicalize()
+            .ok()
+            .or_else(|| Some(folder_of(path).canonicalize().ok()?.join(path.file_name()?)))
+    };
+    resolved(one).is_some_and(|one| Some(one) == resolved(other))
+}
+
 pub enum Draft {
     /// Beside the file, which it replaces in the end.
     Beside(NamedTempFile, PathBuf),
@@ -71,8 +124,14 @@ impl Draft {
         Draft::with_contents(path, Contents::Secret)
     }
 
+    /// A draft of the file that `--out` names, unless [`check_output`] refuses it.
+    pub fn for_output(context: &mut Context, path: &Path, contents: Contents) -> Result<Draft, Failure> {
+        check_output(context, path)?;
+        Draft::with_contents(path, contents).map_err(|error| unwritable(path, &error))
+    }
+
     /// A file that exists keeps its owner and its permissions, whatever the new contents are.
-    pub fn with_contents(path: &Path, contents: Contents) -> io::Result<Draft> {
+    fn with_contents(path: &Path, contents: Contents) -> io::Result<Draft> {
         let path = real_path(path).unwrap_or_else(|_| path.to_owned());
         let before = std::fs::metadata(&path).ok();
         let itself = || contents.options().create(true).truncate(true).open(&path);

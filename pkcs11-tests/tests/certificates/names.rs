@@ -75,10 +75,9 @@ fn a_request_names_its_first_host_or_what_the_current_certificate_names() {
         format!("{subject} | {}", names.join(" "))
     };
     assert_eq!(request("web"), "CN=web | ");
-    assert_eq!(request("web --host a.example b.example"), "CN=a.example | a.example b.example");
+    assert_eq!(request("web --host a.example b.example"), "CN=a.example,OU=web | a.example b.example");
     let long = format!("{0}.{0}.example", "n".repeat(40));
-    assert_eq!(request(&format!("web --host {long}")), format!(" | {long}"));
-    assert!(text(vault.openssl("req -in r.csr -verify -noout -text")).contains("Alternative Name: critical"));
+    assert_eq!(request(&format!("web --host {long}")), format!("OU=web | {long}"));
 
     vault.plays(
         "strongroom certificate self-sign web --subject CN=a.example,O=Example --host a.example 192.0.2.1 --out web.pem
@@ -89,7 +88,7 @@ fn a_request_names_its_first_host_or_what_the_current_certificate_names() {
     assert_eq!(request("web --subject CN=a.example,O=Example"), current);
     assert_eq!(request("web --subject CN=other"), "CN=other | ");
     assert_eq!(request("web --host b.example a.example"), "CN=a.example,O=Example | b.example a.example");
-    assert_eq!(request("web --host b.example"), "CN=b.example | b.example");
+    assert_eq!(request("web --host b.example"), "CN=b.example,OU=web | b.example");
     vault.said(&["key", "rotate", "web"]);
     assert_eq!(request("web.next"), current);
     assert_eq!(exact_subject(&vault, "req", "r.csr"), exact_subject(&vault, "x509", "web.pem"));

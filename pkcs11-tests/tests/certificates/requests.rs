@@ -191,7 +191,6 @@ fn a_chain_is_exported_by_the_label_of_its_key() {
         (whole.stdout, text(whole.stderr)),
         (files(&["web.pem", "issuing.pem", "ca.pem"]), String::new())
     );
-    vault.refused(1, &["certificate", "delete", "issuing"]);
 }
 
 #[test]

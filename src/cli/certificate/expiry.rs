@@ -15,7 +15,7 @@ use strongroom_client::admin::Session;
 use strongroom_model::config::RemoteSlot;
 use strongroom_model::object::Value;
 use strongroom_model::object::attribute::AttributeType;
-use strongroom_model::object::certificate::validity;
+use strongroom_model::object::certificate::{is_ca, validity};
 use x509_cert::Certificate;
 
 const MINUTE: u64 = 60;
@@ -123,8 +123,26 @@ pub fn field(row: &[Result<Value, Error>], at: usize) -> &[u8] {
     row.get(at).and_then(|value| value.as_ref().ok()?.bytes()).unwrap_or_default()
 }
 
+/// Whether a certificate can take the place of an older one with the same key and subject. A CA's is renewed only by a CA
+/// certificate from the same issuer: one from another issuer is a cross-certificate, or a root that others trust.
+pub fn can_replace(old: &[u8], new: &[u8]) -> bool {
+    !is_ca(old) || (is_ca(new) && issuer(old) == issuer(new))
+}
+
+/// As text, because programs encode the same name in different ways.
+fn issuer(der: &[u8]) -> Option<String> {
+    use strongroom::crypto::der::{INTEGER, Reader, SEQUENCE};
+    const VERSION: u8 = 0xa0;
+    let mut content = Reader::new(der).sequence()?.sequence()?;
+    if content.rest().first() == Some(&VERSION) {
+        content.take(VERSION)?;
+    }
+    content.take(INTEGER).and(content.take(SEQUENCE))?;
+    content.take_whole(SEQUENCE).map(rfc4514)
+}
+
 /// The certificates in rows of [`CERTIFICATE_ATTRIBUTES`]. One is replaced if its key is among `retired_keys`
-/// (SubjectPublicKeyInfo), or if a valid certificate with the same key and subject ends later.
+/// (SubjectPublicKeyInfo), or if a valid certificate with the same key and subject ends later and [`can_replace`] it.
 pub fn certificates(
     rows: &[Vec<Result<Value, Error>>],
     retired_keys: &[Vec<u8>],
@@ -134,14 +152,17 @@ pub fn certificates(
         Some((row, (rfc4514(field(row, 3)), field(row, 4)), Lifetime::of_certificate(field(row, 2))?))
     });
     let dated: Vec<_> = dated.collect();
-    let mut latest_end = HashMap::new();
-    for (_, identity, lifetime) in dated.iter().filter(|(.., lifetime)| lifetime.is_current(now)) {
-        let end = latest_end.entry(identity).or_insert(0);
-        *end = lifetime.end.max(*end);
+    let mut current: HashMap<_, Vec<_>> = HashMap::new();
+    for (row, identity, lifetime) in dated.iter().filter(|(.., lifetime)| lifetime.is_current(now)) {
+        current.entry(identity).or_default().push((field(row, 2), lifetime.end));
     }
     let items = dated.iter().map(|(row, identity @ (subject, key), lifetime)| {
         let [label, id] = [0, 1].map(|at| String::from_utf8_lossy(field(row, at)).into_owned());
-        let is_renewed = latest_end.get(identity).is_some_and(|end| *end > lifetime.end);
+        let is_renewed = current
+            .get(identity)
+            .into_iter()
+            .flatten()
+            .any(|(der, end)| *end > lifetime.end && can_replace(field(row, 2), der));
         let is_replaced = is_renewed || retired_keys.iter().any(|retired| retired == key);
         let name = if label.is_empty() { subject.clone() } else { label };
         Item { kind: Kind::Certificate, name, id, lifetime: *lifetime, is_replaced }

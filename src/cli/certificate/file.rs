@@ -1,6 +1,7 @@
 //! The files of the certificate commands: reads certificates and requests, and writes the result of `--out`.
 
-use crate::draft::{Contents, Draft, unwritable};
+use crate::context::Context;
+use crate::draft::{Contents, Draft, check_output, unwritable};
 use crate::key::written;
 use crate::output::{Answer, Failure, Outcome};
 use crate::pem;
@@ -133,7 +134,8 @@ impl Destination {
     }
 
     /// Refuses an existing file. Call it before signing, so that no certificate is issued and then lost.
-    pub fn check(&self) -> Result<(), Failure> {
+    pub fn check(&self, context: &mut Context) -> Result<(), Failure> {
+        self.path.iter().try_for_each(|path| check_output(context, path))?;
         match &self.path {
             Some(path) if !self.force && path.is_file() => {
                 Err(Failure::new(format!("{} exists already, and was not overwritten.", path.display()))
@@ -144,14 +146,15 @@ impl Destination {
     }
 
     /// Writes PEM. `what` names it for people; `data` is the JSON answer if there is no file.
-    pub fn write(&self, what: &str, text: &str, data: Json) -> Outcome {
-        self.check()?;
+    pub fn write(&self, context: &mut Context, what: &str, text: &str, data: Json) -> Outcome {
+        self.check(context)?;
         let Some(path) = self.path.as_deref().filter(|_| self.force) else {
             return written(what, self.path.as_deref(), text.into(), |_| data.clone());
         };
-        let replace = |mut draft: Draft| draft.write_all(text.as_bytes()).and_then(|()| draft.keep());
-        Draft::with_contents(path, Contents::Public)
-            .and_then(replace)
+        let mut draft = Draft::for_output(context, path, Contents::Public)?;
+        draft
+            .write_all(text.as_bytes())
+            .and_then(|()| draft.keep())
             .map_err(|error| unwritable(path, &error))?;
         let path = path.display().to_string();
         Ok(Answer::done(format!("The {what} is in {path}."), json!({ "file": path, "bytes": text.len() })))

@@ -16,7 +16,7 @@ use std::time::SystemTime;
 use strongroom_client::admin::Session;
 use strongroom_model::object::Value;
 use strongroom_model::object::attribute::{CKA_STRONGROOM_SERIES, CKA_STRONGROOM_VERSION};
-use strongroom_model::object::certificate::Period;
+use strongroom_model::object::certificate::{Period, is_ca};
 use strongroom_model::token::Handle;
 use x509_cert::Certificate;
 use x509_cert::ext::Extension;
@@ -70,6 +70,10 @@ impl Stored {
         self.parsed.tbs_certificate().subject_public_key_info().subject_public_key == key.subject_public_key
     }
 
+    fn key(&self) -> &SubjectPublicKeyInfoOwned {
+        self.parsed.tbs_certificate().subject_public_key_info()
+    }
+
     /// Whether this is the certificate of the issuer of `other`. Where the signature cannot be checked, as with SHA-1, the
     /// names and key identifiers decide.
     fn has_issued(&self, session: &Session, (der, other): (&[u8], &Certificate)) -> bool {
@@ -89,7 +93,7 @@ impl Stored {
 }
 
 /// The one certificate with this label or id.
-pub fn by_name(session: &Session, name: &str) -> Result<Handle, Failure> {
+fn by_name(session: &Session, name: &str) -> Result<Handle, Failure> {
     match called(session, name, &[CKO_CERTIFICATE])?[..] {
         [one] => Ok(one),
         [] => Err(Failure::new(format!("There is no certificate {name}."))
@@ -101,6 +105,15 @@ pub fn by_name(session: &Session, name: &str) -> Result<Handle, Failure> {
 
 /// As [`by_name`]; if no certificate has the name, the preferred certificate of the key that has it.
 pub fn by_name_or_key(session: &Session, name: &str) -> Result<Handle, Failure> {
+    find(session, name, false)
+}
+
+/// As [`by_name_or_key`], but does not choose among several certificates of a key.
+pub fn by_name_or_only_of_key(session: &Session, name: &str) -> Result<Handle, Failure> {
+    find(session, name, true)
+}
+
+fn find(session: &Session, name: &str, must_be_only: bool) -> Result<Handle, Failure> {
     if !called(session, name, &[CKO_CERTIFICATE])?.is_empty() {
         return by_name(session, name);
     }
@@ -108,9 +121,14 @@ pub fn by_name_or_key(session: &Session, name: &str) -> Result<Handle, Failure> 
     for key in called(session, name, &[CKO_PRIVATE_KEY, CKO_PUBLIC_KEY])? {
         keys.extend(public_key_info(session, key)?.filter(|info| !keys.contains(info)));
     }
+    let all = Stored::all(session)?;
     match &keys[..] {
         [] => by_name(session, name),
-        [key] => match preferred(&Stored::all(session)?, key) {
+        [key] if must_be_only && all.iter().filter(|one| one.is_for(key)).count() > 1 => {
+            Err(Failure::new(format!("The key {name} has several certificates."))
+                .next("name one by its label or id: `strongroom certificate list`."))
+        }
+        [key] => match preferred(&all, key) {
             Some(found) => by_name(session, &String::from_utf8_lossy(&found.unique_id)),
             None => {
                 Err(Failure::new(format!("There is no certificate {name}, and the key {name} has none."))
@@ -168,10 +186,17 @@ pub fn chain(session: &Session, leaf: Vec<u8>) -> Result<Vec<Vec<u8>>, Failure> 
         }
         // CAs that certify each other would form a cycle.
         issuers.retain(|one| !chain.contains(&one.der));
-        // A valid root is better than a valid cross-certificate, which needs further certificates.
+        let is_valid = |one: &Stored| Period::of(&one.der, now) == Some(Period::Valid);
+        let is_new_key =
+            |one: &Stored| !all.iter().any(|used| chain.contains(&used.der) && one.is_for(used.key()));
+        let leads_on = |one: &Stored| {
+            let mut others = all.iter().filter(|other| is_valid(other) && !other.is_for(one.key()));
+            others.any(|other| other.has_issued(session, (&one.der, &one.parsed)) && is_new_key(other))
+        };
+        // The longer chain serves those who trust either CA. A root is better than a certificate whose issuer is missing.
         let rank = |one: &&Stored| {
             let is_root = one.subject() == one.parsed.tbs_certificate().issuer();
-            (Period::of(&one.der, now) == Some(Period::Valid), is_root, preference(&one.der, now))
+            (is_valid(one), is_ca(&one.der), leads_on(one), is_root, preference(&one.der, now))
         };
         let Some(issuer) = issuers.into_iter().max_by_key(rank) else {
             notice(format!(

@@ -3,7 +3,7 @@
 
 use super::file::Destination;
 use super::lookup::{self, Stored};
-use super::names::{LONGEST_NAME, common_name, format_name, host, subject};
+use super::names::{LONGEST_NAME, common_name, format_name, host, host_subject, subject};
 use super::request::list_names;
 use super::signer::{
     Content, Signer, alternative_names, critical_without_subject, extension, key_identifier, unwritten,
@@ -30,7 +30,7 @@ pub struct Holder {
     /// The key's label or its id.
     key: String,
     /// The subject, such as "CN=www.example.org,O=Example" [default: that of the key's certificate in the token, else
-    /// CN= and the first host (in a request) or the key's label].
+    /// CN=LABEL with the key's label; in a request with --host, CN=HOST,OU=LABEL].
     #[arg(long, value_name = "NAME", value_parser = subject)]
     subject: Option<Name>,
     /// Host names and addresses that the certificate is for [default: those of the key's certificate in the token].
@@ -57,7 +57,7 @@ enum Document {
 
 impl Holder {
     fn signer(&self, context: &mut Context) -> Result<Signer, Failure> {
-        self.out.check()?;
+        self.out.check(context)?;
         Signer::new(context, &self.key, self.mechanism.as_deref())
     }
 
@@ -74,8 +74,10 @@ impl Holder {
             // Also in place of an equal --subject: some programs compare names byte by byte, string types included.
             (Some(renewed), ..) => renewed.subject().clone(),
             (None, Some(subject), _) => subject.clone(),
-            (None, None, Some(host)) if host.len() > LONGEST_NAME => Name::default(),
-            (None, None, Some(host)) => subject(host).map_err(Failure::usage)?,
+            (None, None, Some(host)) => {
+                let label = self.subject_from_label(signer).ok().as_ref().and_then(common_name);
+                host_subject(host, label.as_deref()).map_err(Failure::usage)?
+            }
             (None, None, None) => self.subject_from_label(signer)?,
         };
         let inherited = renewed.filter(|_| self.hosts.is_empty()).and_then(Stored::alternative_names);
@@ -113,9 +115,9 @@ impl Holder {
         subject(&name.chars().take(LONGEST_NAME).collect::<String>()).map_err(Failure::usage)
     }
 
-    fn answer(&self, tag: &str, der: Vec<u8>) -> Outcome {
+    fn answer(&self, context: &mut Context, tag: &str, der: Vec<u8>) -> Outcome {
         let text = pem::encode(tag, der);
-        self.out.write(&tag.to_lowercase(), &text, json!({ "key": self.key, "pem": text }))
+        self.out.write(context, &tag.to_lowercase(), &text, json!({ "key": self.key, "pem": text }))
     }
 }
 
@@ -132,7 +134,7 @@ pub fn request(context: &mut Context, holder: &Holder) -> Outcome {
         attributes: SetOfVec::try_from(wanted).map_err(unwritten)?,
     };
     let der = signer.signed(context, &what)?;
-    holder.answer("CERTIFICATE REQUEST", der)
+    holder.answer(context, "CERTIFICATE REQUEST", der)
 }
 
 pub fn self_sign(context: &mut Context, holder: &Holder, days: u64, ca: bool) -> Outcome {
@@ -163,5 +165,5 @@ pub fn self_sign(context: &mut Context, holder: &Holder, days: u64, ca: bool) ->
         extensions,
     };
     let der = signer.certificate(context, content)?;
-    holder.answer("CERTIFICATE", der)
+    holder.answer(context, "CERTIFICATE", der)
 }

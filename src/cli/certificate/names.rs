@@ -14,6 +14,7 @@ use x509_cert::name::{Name, RdnSequence, RelativeDistinguishedName};
 
 const COMMON_NAME: &str = "2.5.4.3";
 const COUNTRY: &str = "2.5.4.6";
+const ORGANIZATIONAL_UNIT: &str = "2.5.4.11";
 
 /// Attribute types that are printed by name: those of RFC 4514 §3, and others that CAs commonly use. The first name of an
 /// OID is printed, and all are read.
@@ -26,7 +27,7 @@ const ATTRIBUTE_TYPES: &[(&str, &str)] = &[
     ("ST", "2.5.4.8"),
     ("STREET", "2.5.4.9"),
     ("O", "2.5.4.10"),
-    ("OU", "2.5.4.11"),
+    ("OU", ORGANIZATIONAL_UNIT),
     ("title", "2.5.4.12"),
     ("description", "2.5.4.13"),
     ("businessCategory", "2.5.4.15"),
@@ -126,6 +127,24 @@ pub fn common_name(name: &Name) -> Option<String> {
     decode_string(&attribute.value.to_der().ok()?)
 }
 
+/// The default subject of a request for a host: `CN=HOST,OU=LABEL`. CAs check the common name against the hosts, so the
+/// key's label goes into the unit, where an import finds it again with [`label_in`].
+pub fn host_subject(host: &str, label: Option<&str>) -> Result<Name, String> {
+    let common_name = (host.len() <= LONGEST_NAME).then(|| format!("CN={}", escape(host)));
+    let unit = label.filter(|label| *label != host).map(|label| format!("OU={}", escape(label)));
+    let parts: Vec<_> = [common_name, unit].into_iter().flatten().collect();
+    if parts.is_empty() { Ok(Name::default()) } else { subject(&parts.join(",")) }
+}
+
+/// The key's label, if the DER of a subject has one of the default forms: that of [`host_subject`], or `CN=LABEL`.
+pub fn label_in(subject: &[u8]) -> Option<String> {
+    let name = Name::from_der(subject).ok()?;
+    let types: Vec<_> = name.iter().map(|attribute| attribute.oid.to_string()).collect();
+    let forms: [&[&str]; 3] = [&[ORGANIZATIONAL_UNIT, COMMON_NAME], &[ORGANIZATIONAL_UNIT], &[COMMON_NAME]];
+    let first = name.iter().next().filter(|_| forms.iter().any(|form| types == *form))?;
+    decode_string(&first.value.to_der().ok()?)
+}
+
 /// A subject alternative name as text.
 pub fn format_alternative_name(name: &GeneralName) -> String {
     match name {
@@ -158,19 +177,9 @@ pub fn format_address(bytes: &[u8]) -> String {
 
 /// A name as RFC 4514 writes it, or as `openssl req -subj` takes it; a word without `=` is a common name.
 pub fn subject(text: &str) -> Result<Name, String> {
-    let escaped = |value: &str| {
-        value.chars().fold(String::new(), |text, c| match c {
-            ',' | '+' | '"' | '\\' | '<' | '>' | ';' | '#' | '=' => text + "\\" + &c.to_string(),
-            _ => text + &c.to_string(),
-        })
-    };
     let text = match text.strip_prefix('/') {
-        Some(parts) => {
-            let parts = parts.split('/').filter_map(|part| part.split_once('='));
-            let parts: Vec<_> = parts.map(|(kind, value)| format!("{kind}={}", escaped(value))).collect();
-            parts.into_iter().rev().collect::<Vec<_>>().join(",")
-        }
-        None if !text.contains('=') => format!("CN={}", escaped(text)),
+        Some(parts) => from_slash_form(parts)?,
+        None if !text.contains('=') => format!("CN={}", text.chars().map(literal).collect::<String>()),
         None => text.to_owned(),
     };
     let repeated = |_| "an attribute is repeated within one part of the name".to_owned();
@@ -182,6 +191,48 @@ pub fn subject(text: &str) -> Result<Name, String> {
     }
     let name = sequence.to_der().and_then(|der| Name::from_der(&der));
     name.map_err(|_| "a name is such as CN=www.example.org,O=Example".into())
+}
+
+/// A character of a value, escaped if RFC 4514 gives it a meaning.
+fn literal(c: char) -> String {
+    match c {
+        ',' | '+' | '"' | '\\' | '<' | '>' | ';' | '#' | '=' => format!("\\{c}"),
+        _ => c.to_string(),
+    }
+}
+
+/// Converts OpenSSL's form, without its first slash, to RFC 4514. A backslash escapes the next character. `+` begins another
+/// attribute of the same RDN only before `TYPE=`, so `CN=C++ team` needs no escapes.
+fn from_slash_form(mut rest: &str) -> Result<String, String> {
+    let is_attribute = |text: &str| {
+        text.split_once('=').is_some_and(|(kind, _)| parse_attribute(&format!("{kind}=XX")).is_ok())
+    };
+    let (mut rdns, mut rdn) = (Vec::new(), String::new());
+    loop {
+        rest = rest.trim_start_matches('/');
+        let part = rest.split('/').next().unwrap_or_default();
+        let kind = match part.split_once('=') {
+            Some((kind, _)) => kind,
+            None if part.is_empty() => break,
+            None => return Err(format!("{part:?} is not TYPE=value; write a slash in a value as \\/")),
+        };
+        rdn += &format!("{kind}=");
+        let mut value = rest[kind.len() + 1..].chars();
+        loop {
+            match value.next() {
+                None | Some('/') => break rdns.push(std::mem::take(&mut rdn)),
+                Some('+') if is_attribute(value.as_str()) => break rdn.push('+'),
+                Some('\\') => match value.next().ok_or("the name ends with a backslash")? {
+                    ' ' => rdn += "\\20",
+                    c => rdn += &literal(c),
+                },
+                Some(c) => rdn += &literal(c),
+            }
+        }
+        rest = value.as_str();
+    }
+    rdns.reverse();
+    Ok(rdns.join(","))
 }
 
 /// The parts of a name between these separators, without the spaces around them. A backslash makes the character after

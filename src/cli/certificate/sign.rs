@@ -187,6 +187,17 @@ impl Sign {
             extensions.push(extension(false, &ExtendedKeyUsage(uses))?);
         }
         let names = alternative_names(&self.hosts)?.or_else(|| request.alternative_names());
+        // RFC 5280 §4.1.2.6.
+        if subject.is_empty() && self.ca {
+            return Err(Failure::new("The request has an empty subject, but a CA's certificate needs one.")
+                .next("add --subject NAME."));
+        }
+        if subject.is_empty()
+            && names.as_ref().is_none_or(|names| super::request::list_names(names).is_empty())
+        {
+            return Err(Failure::new("The request has neither a subject nor alternative names.")
+                .next("add --subject NAME or --host NAME."));
+        }
         if names.is_none() && !self.ca && self.uses.contains(&Use::Server) {
             notice(
                 "The certificate names no host, so clients refuse a server that shows it: --host NAME."
@@ -204,7 +215,7 @@ fn day(time: Duration) -> String {
 
 pub fn sign(context: &mut Context, order: &Sign) -> Outcome {
     let request = Request::read(&order.request)?;
-    order.out.check()?;
+    order.out.check(context)?;
     let signer = Signer::new(context, &order.key, order.mechanism.as_deref())?;
     let issuer = order.issuer(&signer)?;
     let limits = issuer.tbs_certificate().get_extension::<BasicConstraints>().ok().flatten();
@@ -227,7 +238,7 @@ pub fn sign(context: &mut Context, order: &Sign) -> Outcome {
     let der = signer.certificate(context, content)?;
     let issued = show::Issued::of(&der).map_err(unwritten)?;
     let text = pem::encode("CERTIFICATE", der);
-    let answer = order.out.write("certificate", &text, json!({ "key": order.key, "pem": text }))?;
+    let answer = order.out.write(context, "certificate", &text, json!({ "key": order.key, "pem": text }))?;
     // Without --out, standard output is the PEM alone.
     if order.out.is_standard_output() && !context.options.json {
         notice(format!("Issued a certificate.\n{issued}"));

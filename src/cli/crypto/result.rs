@@ -1,5 +1,6 @@
 //! Where the result of an operation goes: into the file of --out, or to standard output, as it comes if it is long.
 
+use crate::context::Context;
 use crate::draft::{Contents, Draft, unwritable};
 use crate::output::{self, Answer, Failure, Outcome};
 use base64::Engine;
@@ -25,11 +26,13 @@ pub struct Sink<'a> {
 }
 
 impl<'a> Sink<'a> {
-    pub fn new(out: Option<&'a Path>, contents: Contents, as_json: bool) -> Result<Sink<'a>, Failure> {
-        let open = |path| match Draft::with_contents(path, contents) {
-            Ok(draft) => Ok((path, draft)),
-            Err(error) => Err(unwritable(path, &error)),
-        };
+    pub fn new(
+        out: Option<&'a Path>,
+        contents: Contents,
+        context: &mut Context,
+    ) -> Result<Sink<'a>, Failure> {
+        let as_json = context.options.json;
+        let open = |path| Draft::for_output(context, path, contents).map(|draft| (path, draft));
         // Plaintexts are printed as they are, signatures and ciphertexts in base64.
         let as_text = matches!(contents, Contents::Public);
         // An empty file is what `mktemp` leaves: nothing is lost with it.

@@ -308,7 +308,12 @@ impl<'a> Placer<'a> {
             (Some((_, label, id)), _) => (label, id),
             (None, half) => {
                 let only = self.placing.label.as_ref().filter(|_| self.first.is_none());
-                let usual = renewal.inherited_label.as_ref().or(name).or(common.as_ref());
+                let usual = renewal
+                    .inherited_label
+                    .as_ref()
+                    .or(name)
+                    .or(renewal.key_label.as_ref())
+                    .or(common.as_ref());
                 let label = only.or(usual).map_or(self.fallback, |name| name);
                 let id = match (&half, &self.placing.id) {
                     (Some(half), _) => self.id(half)?,

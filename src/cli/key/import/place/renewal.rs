@@ -5,6 +5,8 @@
 //! alias, stay with the valid one. Importing it again when it is valid puts it into service.
 
 use super::{label_of, stored};
+use crate::certificate::expiry::can_replace;
+use crate::certificate::names::{LONGEST_NAME, label_in};
 use crate::key::describe::Seen;
 use crate::key::find::text;
 use crate::key::state;
@@ -50,6 +52,10 @@ pub struct Renewal {
     kept: Vec<Handle>,
     /// The label of a certificate with the same key and subject, without the suffix of one that is not valid.
     pub inherited_label: Option<String>,
+    /// The label of its key, if its subject is a default one, which names that label.
+    pub key_label: Option<String>,
+    /// It is no CA certificate, and its key has one with the same subject, which stays.
+    is_beside_ca: bool,
     /// A valid certificate with the same key and subject is imported with it.
     has_valid_in_file: bool,
     rotation: Option<Rotation>,
@@ -75,7 +81,9 @@ impl Renewal {
             replaced: Vec::new(),
             kept: Vec::new(),
             inherited_label: None,
-            has_valid_in_file: file.iter().any(|other| is_valid_for(other, new)),
+            key_label: key_label_in_subject(session, new)?,
+            is_beside_ca: false,
+            has_valid_in_file: file.iter().any(|other| is_valid_for(other, (der, new))),
             rotation: rotation_of(session, new)?,
             label: String::new(),
         };
@@ -87,7 +95,15 @@ impl Renewal {
                 continue;
             }
             let old = parse_x509_certificate(&value).ok().map(|(_, old)| old);
-            let old = old.filter(|old| !beside && is_same_identity((&value, old), new));
+            // Default subjects stand for the key, whichever host they name.
+            let has_same_label = |old: &X509Certificate<'_>| {
+                plan.key_label.is_some()
+                    && !is_ca(&value)
+                    && label_in(old.subject().as_raw()) == plan.key_label
+            };
+            let old = old.filter(|old| !beside && (has_same_subject(old, new) || has_same_label(old)));
+            plan.is_beside_ca |= old.is_some() && is_ca(&value) && !is_ca(der);
+            let old = old.filter(|_| can_replace(&value, der));
             let is_replaced = old.as_ref().is_some_and(|old| {
                 let ends_earlier = old.validity().not_after < validity.not_after;
                 match (plan.period, period_of(&value)) {
@@ -201,6 +217,12 @@ impl Renewal {
         }
         if self.period != Period::Valid {
             notes.push(self.invalid_note());
+        } else if self.is_beside_ca {
+            notes.push(
+                "It is not a CA certificate, so it does not replace the key's CA certificate: both are kept. To renew a \
+                 CA, sign with --ca."
+                    .into(),
+            );
         } else if let Some(other) = self.kept.iter().find(|other| is_in_service(session, **other)) {
             notes.push(format!(
                 "Its key has another certificate, too, so Java may show the key under another alias. `strongroom \
@@ -271,20 +293,34 @@ fn period_of(der: &[u8]) -> Period {
     Period::of(der, SystemTime::now()).unwrap_or(Period::Valid)
 }
 
-/// Whether two certificates of one key have the same subject. A CA's certificates from different issuers are
-/// cross-certificates, or a root that others trust, so neither renews the other.
-fn is_same_identity((old_der, old): (&[u8], &X509Certificate<'_>), new: &X509Certificate<'_>) -> bool {
+/// The label in a default subject, if the certificate's key is in the token and has that label.
+fn key_label_in_subject(
+    session: &Session,
+    certificate: &X509Certificate<'_>,
+) -> Result<Option<String>, Failure> {
+    let Some(label) = label_in(certificate.subject().as_raw()) else { return Ok(None) };
+    let Ok(half) = super::public_key(certificate.public_key().raw) else { return Ok(None) };
+    for key in stored(session, CKO_PRIVATE_KEY, &[half.term])? {
+        let named = session.predecessor(key)?.unwrap_or(key);
+        if label_of(session, named).chars().take(LONGEST_NAME).eq(label.chars()) {
+            return Ok(Some(label));
+        }
+    }
+    Ok(None)
+}
+
+fn has_same_subject(old: &X509Certificate<'_>, new: &X509Certificate<'_>) -> bool {
     // As text: programs encode the same name in different ways.
     old.subject().to_string() == new.subject().to_string()
-        && (!is_ca(old_der) || old.issuer().to_string() == new.issuer().to_string())
 }
 
 /// Whether `der` is a valid certificate with the key and the identity of `new`.
-fn is_valid_for(der: &[u8], new: &X509Certificate<'_>) -> bool {
+fn is_valid_for(der: &[u8], (new_der, new): (&[u8], &X509Certificate<'_>)) -> bool {
     let Ok((_, other)) = parse_x509_certificate(der) else { return false };
     other.public_key().raw == new.public_key().raw
         && period_of(der) == Period::Valid
-        && is_same_identity((der, &other), new)
+        && has_same_subject(&other, new)
+        && can_replace(der, new_der)
 }
 
 /// Whether a certificate has a label by which programs look for it.
