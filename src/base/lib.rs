@@ -13,6 +13,7 @@ pub mod error;
 pub mod format;
 pub mod lock;
 pub mod path;
+pub mod problem;
 pub mod text;
 
 /// Checks that the heap can provide this many bytes, and returns `HostMemory` if not.

@@ -6,3 +6,18 @@ use std::path::Path;
 pub fn folder_of(path: &Path) -> &Path {
     path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
+
+/// A path as a shell takes it.
+#[cfg(unix)]
+pub fn quoted(path: &Path) -> String {
+    let name = path.display().to_string();
+    shlex::try_quote(&name).map(|name| name.into_owned()).unwrap_or(name)
+}
+
+/// As cmd and PowerShell take it.
+#[cfg(windows)]
+pub fn quoted(path: &Path) -> String {
+    let name = path.display().to_string();
+    let is_plain = name.chars().all(|c| c.is_alphanumeric() || r"\/:._-".contains(c));
+    if is_plain { name } else { format!("\"{name}\"") }
+}

@@ -8,12 +8,13 @@ use crate::members::engine;
 use crate::output::{self, Answer, Failure, Outcome};
 use crate::service::metrics::Options;
 use crate::service::{
-    AFTER_NETWORK, STAYS_DOWN, TypedOptions, UnitCommand, WALLS, begin, exec_start, has_privileged_port,
-    hidden_folders, misconfigured, restart_exceptions, seal_credentials, user,
+    AFTER_NETWORK, TypedOptions, UnitCommand, WALLS, begin, exec_start, has_privileged_port, hidden_folders,
+    misconfigured, restart_exceptions, seal_credentials, user,
 };
 use std::sync::atomic::{AtomicU8, Ordering};
 use strongroom_base::error::Error;
 use strongroom_replication as sync;
+use strongroom_server::supervision::STAYS_DOWN;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Keep this host's token in step with the other members, until SIGTERM.

@@ -1,10 +1,10 @@
 //! `strongroom audit`: the token's log of what was done. Reading the log needs an officer. Anyone who can open the
 //! token's file can verify the log, and anyone at all can verify an export.
 
+use crate::Run;
 use crate::context::{self, Context, unusable};
 use crate::draft::{Contents, create_new};
 use crate::output::{Answer, Failure, Outcome, check_written, notice, print, tell};
-use crate::{Run, pem};
 use clap::builder::PossibleValue;
 use serde::Serialize;
 use serde_json::json;
@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 use strongroom_base::error::Error;
 use strongroom_base::text::escape_json;
+use strongroom_keyfile::pem;
 use strongroom_token::audit::chain::{Findings, check_export};
 use strongroom_token::audit::{Entry, Event, Person, time};
 use strongroom_token::{Access, Filter, Named, Token};

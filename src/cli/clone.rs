@@ -1,15 +1,16 @@
 //! `strongroom cluster clone`: a second cluster with the same keys, with members and an etcd of its own.
 
+use crate::Run;
 use crate::backup::secrets::With;
 use crate::backup::unusable;
 use crate::context::Context;
 use crate::members::{answered, bad_name, engine, is_free, name_or_host, stopped};
 use crate::output::{Answer, Failure, Outcome};
 use crate::progress::Progress;
-use crate::{Run, pem};
 use serde_json::json;
 use std::path::{Path, PathBuf};
 use strongroom_base::error::Error;
+use strongroom_keyfile::pem;
 use strongroom_model::config::{ClusterConfig, Config, SlotConfig};
 use strongroom_replication::join;
 use strongroom_token::backup::{BackupFile, id_of};

@@ -3,36 +3,26 @@
 //! A key store is a prefix of the path with credentials and keys of its own. All of it lies in the token ([`store`]), so
 //! every host of a cluster answers for the same stores. [`serve`] answers KMS.
 
-mod accounts;
-mod api;
-mod credentials;
-mod health;
-mod http;
-mod journal;
-mod numbers;
-mod repeats;
-mod request;
+mod password;
 mod serve;
-mod signature;
-mod store;
-mod tls;
 mod unit;
-mod work;
 
 use crate::Run;
 use crate::context::{Context, Person};
-use crate::key::find::text;
-use crate::key::key_stores::Settings;
+use crate::draft::{Contents, write_new};
 use crate::key::{names, state};
 use crate::output::{Answer, Failure, Outcome};
 use cryptoki_sys::*;
 use serde::Serialize;
 use serde_json::json;
 use std::path::PathBuf;
-use store::{Store, View};
 use strongroom_base::error::Error;
-use strongroom_model::object::Value;
+use strongroom_model::key_store::Settings;
+use strongroom_model::object::{Value, text};
 use strongroom_model::token::Handle;
+use strongroom_xks::credentials;
+use strongroom_xks::store::{Store, View};
+use strongroom_xks::work;
 
 #[derive(clap::Subcommand)]
 pub enum Command {
@@ -152,7 +142,7 @@ fn new_credentials(view: &View, store: &mut Store, out: Option<PathBuf>) -> Resu
     };
     let path = out.unwrap_or_else(|| usual.into());
     // Before anything changes in the token: it may be there already.
-    made.write(&path, &store.settings.uri_path())?;
+    write_new(&path, Contents::Secret, made.console_file(&store.settings.uri_path()).as_bytes())?;
     let stored = view.add_credentials(store, &made);
     if stored.is_err() {
         let _ = std::fs::remove_file(&path);

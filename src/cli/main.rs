@@ -59,7 +59,6 @@ mod mechanism;
 mod members;
 mod output;
 mod parameters;
-mod pem;
 mod progress;
 #[cfg(unix)]
 mod replicate;
@@ -67,13 +66,13 @@ mod replicate;
 mod reset;
 #[cfg(unix)]
 mod seal;
-#[cfg_attr(windows, path = "windows/serve.rs")]
+#[cfg(unix)]
 mod serve;
 #[cfg(unix)]
 mod service;
 mod slot;
 mod status;
-#[cfg_attr(windows, path = "windows/system.rs")]
+#[cfg(unix)]
 mod system;
 #[cfg(unix)]
 mod token;
@@ -91,6 +90,8 @@ use output::Outcome;
 use std::ffi::OsString;
 use std::mem::ManuallyDrop;
 use std::process::ExitCode;
+#[cfg(windows)]
+use windows::{serve, system};
 
 /// Manage a Strongroom token: its users, keys, certificates and backups.
 #[derive(Parser)]

@@ -5,9 +5,9 @@
 #[cfg(unix)]
 pub mod service_log;
 
-pub use crate::system::quoted;
 #[cfg(unix)]
 pub use service_log::{log_at_once, log_at_once_with, say};
+pub use strongroom_base::path::quoted;
 
 use crate::meant;
 use serde::Serialize;
@@ -22,6 +22,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use strongroom_base::error::{Error, printable};
 use strongroom_base::format::writable;
 use strongroom_base::lock::locked;
+use strongroom_base::problem::Problem;
 use strongroom_base::text::{escape_json, needs_escape, printable_lines};
 use unicode_width::UnicodeWidthStr;
 
@@ -216,27 +217,21 @@ fn for_same_token(text: String) -> String {
 
 /// Why a command did not work: what happened, and what to do next.
 pub struct Failure {
-    what: String,
-    because: Vec<String>,
-    next: Option<String>,
-    code: u8,
+    problem: Problem,
     /// An answer to show beside the failure.
     shown: Option<Box<Answer>>,
-    /// The name of the PKCS#11 error, if it is one.
-    error: Option<&'static str>,
     /// People see that answer alone.
     is_said: bool,
 }
 
 impl Failure {
     pub fn new(what: impl Into<String>) -> Failure {
-        let what = what.into();
-        Failure { what, because: Vec::new(), next: None, code: 1, shown: None, error: None, is_said: false }
+        Problem::new(what).into()
     }
 
     /// For a command line that makes no sense.
     pub fn usage(what: impl Into<String>) -> Failure {
-        Failure { code: 2, ..Failure::new(what) }
+        Problem::usage(what).into()
     }
 
     /// Only an exit code, for a command that has shown its failures itself.
@@ -247,19 +242,17 @@ impl Failure {
 
     /// Sets another exit code, such as monitors expect.
     pub fn code(self, code: u8) -> Failure {
-        Failure { code, ..self }
+        Failure { problem: Problem { exit_code: code, ..self.problem }, ..self }
     }
 
     /// A reason, on a line of its own.
-    pub fn because(mut self, reason: impl ToString) -> Failure {
-        self.because.push(reason.to_string());
-        self
+    pub fn because(self, reason: impl ToString) -> Failure {
+        Failure { problem: self.problem.because(reason), ..self }
     }
 
     /// What to do next: a sentence.
-    pub fn next(mut self, next: impl Into<String>) -> Failure {
-        self.next = Some(for_same_token(next.into()));
-        self
+    pub fn next(self, next: impl Into<String>) -> Failure {
+        Failure { problem: self.problem.next(for_same_token(next.into())), ..self }
     }
 
     /// Adds an answer that people see before the failure.
@@ -274,41 +267,30 @@ impl Failure {
     }
 
     /// The same failure, with the name of the file that it is about.
-    pub fn about(mut self, file: &str) -> Failure {
-        if !self.what.starts_with(file) {
-            self.what = format!("{file}: {}", self.what);
-        }
-        self
+    pub fn about(self, file: &str) -> Failure {
+        Failure { problem: self.problem.about(file), ..self }
     }
 
     /// What is wrong, without a full stop, and what to do next.
     pub fn words(&self) -> (String, String) {
-        (self.what.trim_end_matches('.').to_owned(), self.next.clone().unwrap_or_default())
+        (
+            self.problem.message.trim_end_matches('.').to_owned(),
+            self.problem.advice.clone().unwrap_or_default(),
+        )
     }
 
     /// The failure in one line, for a command that goes on with other files. It takes what the library logged since
     /// the last such call: those are the reasons for this failure.
     pub fn in_a_line(&self) -> String {
-        self.line(&reasons())
-    }
-
-    fn line(&self, reasons: &[String]) -> String {
-        let mut text = self.what.clone();
-        for reason in self.because.iter().chain(reasons) {
-            text += &format!(" {}.", reason.trim_end_matches('.'));
-        }
-        if let Some(next) = &self.next {
-            text += &format!(" What to do: {next}");
-        }
-        text
+        self.problem.to_line(&reasons())
     }
 
     fn for_people(&self, reasons: &[String]) -> String {
-        let mut text = format!("strongroom: {}\n", self.what);
-        for reason in self.because.iter().chain(reasons) {
+        let mut text = format!("strongroom: {}\n", self.problem.message);
+        for reason in self.problem.causes.iter().chain(reasons) {
             text += &format!("  {}\n", reason.trim_end().replace('\n', "\n  "));
         }
-        if let Some(next) = &self.next {
+        if let Some(next) = &self.problem.advice {
             text += &format!("What to do: {next}\n");
         }
         // Users' text in it must not steer the terminal.
@@ -316,13 +298,13 @@ impl Failure {
     }
 
     fn for_programs(&self, reasons: &[String]) -> Value {
-        let mut told = json!({ "error_code": 1, "data": self.line(reasons) });
+        let mut told = json!({ "error_code": 1, "data": self.problem.to_line(reasons) });
         if let Some(shown) = &self.shown {
             told["shown"] = shown.data.clone();
         }
         // The library's lines begin with the error's name.
         let mut named = reasons.iter().filter_map(|reason| reason.split_once(':')).map(|(name, _)| name);
-        let name = self.error.or_else(|| named.rfind(|name| name.starts_with("CKR_")));
+        let name = self.problem.pkcs11_error.or_else(|| named.rfind(|name| name.starts_with("CKR_")));
         if let Some(name) = name {
             told["pkcs11_error"] = name.into();
         }
@@ -330,11 +312,22 @@ impl Failure {
     }
 }
 
-/// Codes of the library, explained by the table in `error.rs`.
+impl From<Problem> for Failure {
+    fn from(mut problem: Problem) -> Failure {
+        problem.advice = problem.advice.map(for_same_token);
+        Failure { problem, shown: None, is_said: false }
+    }
+}
+
+impl From<Failure> for Problem {
+    fn from(failure: Failure) -> Problem {
+        failure.problem
+    }
+}
+
 impl From<Error> for Failure {
     fn from(error: Error) -> Failure {
-        let failure = Failure::new(format!("{} ({})", error.cause(), error.name())).next(error.remedy());
-        Failure { error: Some(error.name()), ..failure }
+        Problem::from(error).into()
     }
 }
 
@@ -355,7 +348,7 @@ pub fn show(outcome: &Outcome, json: bool) -> ExitCode {
             }
             exit_code(0)
         }
-        Err(failure) if failure.what.is_empty() => exit_code(failure.code),
+        Err(failure) if failure.problem.message.is_empty() => exit_code(failure.problem.exit_code),
         Err(failure) => {
             let is_printed = match (json, &failure.shown) {
                 (true, _) => show_line(failure.for_programs(&reasons)),
@@ -365,7 +358,7 @@ pub fn show(outcome: &Outcome, json: bool) -> ExitCode {
             if !is_on_stdout || (!is_printed && locked(&WRITE_ERROR).is_some()) {
                 tell(failure.for_people(&reasons));
             }
-            exit_code(failure.code)
+            exit_code(failure.problem.exit_code)
         }
     }
 }

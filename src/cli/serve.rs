@@ -1,17 +1,9 @@
 //! `strongroom serve`: the service that keeps keys out of the programs that use them.
 
-mod account;
-mod certificates;
 mod clients;
 mod host_key;
-mod listeners;
-mod metrics;
-mod network;
-mod socket;
 pub mod status;
-pub mod undumpable;
 mod unit;
-pub mod walls;
 
 use crate::Run;
 use crate::context::Context;
@@ -24,6 +16,13 @@ use std::path::PathBuf;
 use strongroom_base::error::Error;
 use strongroom_model::config::{Config, parse_listen_address};
 use strongroom_server::Server;
+use strongroom_server::account;
+use strongroom_server::listeners;
+use strongroom_server::metrics;
+use strongroom_server::network;
+use strongroom_server::socket;
+use strongroom_server::undumpable;
+use strongroom_server::walls;
 use strongroom_token::cluster::sync::cluster_sync;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -96,7 +95,7 @@ impl Run for Serve {
         }
         undumpable::begin()?;
         // Before other programs are started, which would get them, too.
-        let mut sockets = socket::of_systemd().map_err(misconfigured)?;
+        let mut sockets = socket::of_systemd().map_err(Failure::from).map_err(misconfigured)?;
         let config = self.config(context).map_err(misconfigured);
         let mut config = config.inspect_err(|_| socket::reject_clients(&sockets))?;
         // An account may appear soon, so programs keep waiting for the next start.

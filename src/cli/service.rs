@@ -2,7 +2,6 @@
 //! this program with the present configuration.
 
 pub mod metrics;
-pub mod newcomers;
 mod unit_command;
 
 pub use unit_command::{TypedOptions, UnitCommand};
@@ -15,7 +14,8 @@ use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use strongroom_base::text::{needs_escape, printable};
-use strongroom_model::config::{Config, PassphraseSource, SealConfig, SlotConfig, variable};
+use strongroom_model::config::{Config, PassphraseSource, SealConfig, SlotConfig};
+use strongroom_server::supervision::{STAYS_DOWN, SUPERVISED, is_supervised};
 
 /// A path or another word in a unit file: in quotes if it needs them (systemd.syntax(7)), and with `%` doubled, which begins
 /// a specifier (systemd.unit(5)).
@@ -73,12 +73,6 @@ pub fn begin(context: &mut Context) -> Result<String, Failure> {
 /// The lines of `[Unit]` for a service that needs the machine's addresses when it starts.
 pub const AFTER_NETWORK: &str = "Wants=network-online.target\nAfter=network-online.target\n";
 
-/// The exit code of a service that another start would not help. Its unit does not start it again then.
-pub const STAYS_DOWN: u8 = 78;
-
-/// Set by units that understand [`STAYS_DOWN`] as a configuration error. Without it, such errors have the usual exit code.
-const SUPERVISED: &str = "STRONGROOM_SUPERVISED";
-
 /// The lines of `[Service]` that end the restarts after a wrong configuration or command line.
 pub fn restart_exceptions() -> String {
     format!("Environment={SUPERVISED}=1\nRestartPreventExitStatus={STAYS_DOWN} 2\n")
@@ -86,16 +80,7 @@ pub fn restart_exceptions() -> String {
 
 /// Marks a failure that lasts until somebody changes the configuration, so that systemd does not retry.
 pub fn misconfigured(failure: Failure) -> Failure {
-    if variable(SUPERVISED).is_some() { failure.code(STAYS_DOWN) } else { failure }
-}
-
-/// Marks the failure to bind a port as [`misconfigured`] if the unit's sandbox forbids it. A port that is in use, or an
-/// address that the machine does not have yet, is worth a retry.
-pub fn bind_failure(failure: Failure, error: &std::io::Error) -> Failure {
-    match error.raw_os_error() {
-        Some(libc::EAFNOSUPPORT | libc::EACCES) => misconfigured(failure),
-        _ => failure,
-    }
+    if is_supervised() { failure.code(STAYS_DOWN) } else { failure }
 }
 
 /// Whether binding one of these addresses needs CAP_NET_BIND_SERVICE.

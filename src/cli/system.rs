@@ -64,12 +64,6 @@ pub fn usual_configuration() -> PathBuf {
     Config::place().or(own).unwrap_or(for_all)
 }
 
-/// A path as a shell takes it.
-pub fn quoted(path: &Path) -> String {
-    let name = path.display().to_string();
-    shlex::try_quote(&name).map(|name| name.into_owned()).unwrap_or(name)
-}
-
 /// Whether standard error goes to systemd's journal. systemd names the device and inode of the stream that it
 /// reads; standard error may have been redirected since.
 pub fn goes_to_journal() -> bool {

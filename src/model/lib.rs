@@ -12,6 +12,8 @@
 pub mod config;
 mod id;
 pub mod key_rule;
+pub mod key_state;
+pub mod key_store;
 pub mod mechanism;
 pub mod object;
 mod purpose;

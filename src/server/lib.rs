@@ -1,12 +1,19 @@
 //! Answers programs that have no token of their own: each connection is an application in PKCS#11's sense, with
 //! sessions, a login and session objects of its own.
 
+pub mod account;
 mod activation;
 mod admin;
 mod callers;
+mod certificates;
 mod clients;
+pub mod listeners;
 pub mod logging;
+pub mod metrics;
+pub mod metrics_endpoint;
 mod native;
+pub mod network;
+pub mod newcomers;
 mod numbers;
 pub mod p11_kit;
 mod peer;
@@ -14,6 +21,10 @@ mod reasons;
 mod requests;
 mod server;
 mod share;
+pub mod socket;
+pub mod supervision;
+pub mod undumpable;
+pub mod walls;
 
 pub use activation::listeners;
 pub use callers::{Account, Enrolled};

@@ -1,6 +1,5 @@
 //! The agent's numbers for a monitor.
 
-use crate::service::metrics;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::family::Family;
@@ -8,6 +7,7 @@ use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::{Registry, Unit};
 use std::sync::Arc;
 use strongroom_replication::{HostStatus, Numbers};
+use strongroom_server::metrics_endpoint as metrics;
 use strongroom_token::Token;
 use strongroom_token::store::sync_lock::{self, Standing};
 

@@ -3,13 +3,14 @@
 use super::notices;
 use super::secrets::With;
 use super::{NOBODY, named, unusable};
+use crate::Run;
 use crate::context::Context;
 use crate::output::{Answer, Failure, Outcome, quoted};
 use crate::progress::Progress;
-use crate::{Run, pem};
 use serde_json::json;
 use std::path::{Path, PathBuf};
 use strongroom_base::error::Error;
+use strongroom_keyfile::pem;
 use strongroom_token::Token;
 use strongroom_token::backup::{BackupFile, Cluster, Merged, Restored, ReturnedObject, Terms, What, id_of};
 

@@ -4,7 +4,6 @@ use super::file;
 use super::names::{common_name, rfc4514};
 use super::validity::{EXPIRED, EXPIRES_SOON, SOON_SECONDS};
 use crate::output::{Failure, moment};
-use crate::pem;
 use cryptoki_sys::*;
 use der::Decode;
 use serde::Serialize;
@@ -12,6 +11,7 @@ use std::collections::HashMap;
 use std::time::{SystemTime, UNIX_EPOCH};
 use strongroom_base::error::Error;
 use strongroom_client::admin::Session;
+use strongroom_keyfile::pem;
 use strongroom_model::config::RemoteSlot;
 use strongroom_model::object::Value;
 use strongroom_model::object::attribute::AttributeType;
@@ -131,7 +131,7 @@ pub fn can_replace(old: &[u8], new: &[u8]) -> bool {
 
 /// As text, because programs encode the same name in different ways.
 fn issuer(der: &[u8]) -> Option<String> {
-    use strongroom::crypto::der::{INTEGER, Reader, SEQUENCE};
+    use strongroom_crypto::der::{INTEGER, Reader, SEQUENCE};
     const VERSION: u8 = 0xa0;
     let mut content = Reader::new(der).sequence()?.sequence()?;
     if content.rest().first() == Some(&VERSION) {

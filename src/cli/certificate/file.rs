@@ -4,7 +4,6 @@ use crate::context::Context;
 use crate::draft::{Contents, Draft, check_output, unwritable};
 use crate::key::written;
 use crate::output::{Answer, Failure, Outcome};
-use crate::pem;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use der::{Decode, Header, Reader as _, SliceReader};
@@ -12,6 +11,7 @@ use serde_json::{Value as Json, json};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use strongroom_crypto::der::{INTEGER, Reader, SEQUENCE};
+use strongroom_keyfile::pem;
 use strongroom_model::config;
 use strongroom_model::object::certificate::validity;
 

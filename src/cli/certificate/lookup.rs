@@ -2,7 +2,6 @@
 
 use super::bytes;
 use super::names::format_name;
-use super::signer::Signed;
 use super::validity::preference;
 use super::verify::is_signed_by;
 use crate::key::find::called;
@@ -14,6 +13,7 @@ use der::{Decode, Encode};
 use std::cmp::Reverse;
 use std::time::SystemTime;
 use strongroom_client::admin::Session;
+use strongroom_keyfile::x509::Signed;
 use strongroom_model::object::Value;
 use strongroom_model::object::attribute::{CKA_STRONGROOM_SERIES, CKA_STRONGROOM_VERSION};
 use strongroom_model::object::certificate::{Period, is_ca};

@@ -6,16 +6,17 @@ use super::lookup::{self, Stored};
 use super::names::{LONGEST_NAME, common_name, format_name, host, host_subject, subject};
 use super::request::list_names;
 use super::signer::{
-    Content, Signer, alternative_names, critical_without_subject, extension, key_identifier, unwritten,
+    Signer, alternative_names, critical_without_subject, extension, key_identifier, unwritten,
 };
 use super::{Context, bytes};
 use crate::key::names;
 use crate::output::{Failure, Outcome, notice};
-use crate::pem;
 use cryptoki_sys::CKA_LABEL;
 use der::asn1::SetOfVec;
 use serde_json::json;
 use std::time::Duration;
+use strongroom_keyfile::pem;
+use strongroom_keyfile::x509::Content;
 use strongroom_model::object::certificate::is_ca;
 use x509_cert::attr::Attribute;
 use x509_cert::ext::Extension;

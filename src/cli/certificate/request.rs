@@ -2,7 +2,7 @@
 
 use super::file::{self, Kind};
 use super::names::format_alternative_name;
-use super::signer::{Signed, unwritten};
+use super::signer::unwritten;
 use super::verify;
 use crate::output::{Failure, notice};
 use der::asn1::Any;
@@ -11,6 +11,7 @@ use der::{Decode, Encode};
 use std::path::Path;
 use strongroom_client::admin::Session;
 use strongroom_crypto::der::{INTEGER, Reader, SEQUENCE};
+use strongroom_keyfile::x509::Signed;
 use x509_cert::attr::Attribute;
 use x509_cert::ext::pkix::SubjectAltName;
 use x509_cert::ext::{Extension, Extensions};

@@ -5,13 +5,12 @@ use super::names::{host, subject};
 use super::request::Request;
 use super::show;
 use super::signer::{
-    Content, Signer, alternative_names, critical_without_subject, extension, key_identifier, unwritten,
+    Signer, alternative_names, critical_without_subject, extension, key_identifier, unwritten,
 };
 use super::validity::preference;
 use crate::context::Context;
 use crate::key::names::argument;
 use crate::output::{Failure, Outcome, moment, notice};
-use crate::pem;
 use cryptoki_sys::*;
 use der::Decode;
 use der::oid::ObjectIdentifier;
@@ -23,6 +22,8 @@ use serde_json::json;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use strongroom_client::admin::Session;
+use strongroom_keyfile::pem;
+use strongroom_keyfile::x509::Content;
 use strongroom_model::object::Value;
 use x509_cert::Certificate;
 use x509_cert::ext::Extensions;

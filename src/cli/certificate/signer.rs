@@ -8,47 +8,22 @@ use crate::key::find::the_one;
 use crate::mechanism::named;
 use crate::output::Failure;
 use cryptoki_sys::CKA_PUBLIC_KEY_INFO;
-use der::asn1::{Any, BitString, Ia5String, OctetString};
-use der::{Decode, Encode, Sequence};
+use der::asn1::{Any, Ia5String, OctetString};
+use der::{Decode, Encode};
 use std::net::IpAddr;
 use std::rc::Rc;
 use std::str::FromStr;
 use strongroom_base::error::Error;
 use strongroom_client::admin::Session;
-use strongroom_crypto::{Hash, random};
+use strongroom_crypto::Hash;
+use strongroom_keyfile::x509::{Content, Signed};
 use strongroom_model::Purpose;
 use strongroom_model::token::Handle;
-use x509_cert::certificate::Version;
 use x509_cert::ext::pkix::SubjectAltName;
 use x509_cert::ext::pkix::name::GeneralName;
-use x509_cert::ext::{Extension, Extensions, ToExtension};
+use x509_cert::ext::{Extension, ToExtension};
 use x509_cert::name::Name;
-use x509_cert::serial_number::SerialNumber;
 use x509_cert::spki::{AlgorithmIdentifierOwned, SubjectPublicKeyInfoOwned};
-use x509_cert::time::Validity;
-
-/// A TBSCertificate (RFC 5280 §4.1).
-#[derive(Sequence)]
-struct Statement {
-    #[asn1(context_specific = "0")]
-    version: Version,
-    serial_number: SerialNumber,
-    signature: AlgorithmIdentifierOwned,
-    issuer: Name,
-    validity: Validity,
-    subject: Name,
-    key: SubjectPublicKeyInfoOwned,
-    #[asn1(context_specific = "3")]
-    extensions: Extensions,
-}
-
-/// A signed document. Certificates and requests have the same form.
-#[derive(Sequence)]
-pub struct Signed {
-    pub what: Any,
-    pub algorithm: AlgorithmIdentifierOwned,
-    pub signature: BitString,
-}
 
 /// A key that signs, and its public half.
 pub struct Signer {
@@ -58,15 +33,6 @@ pub struct Signer {
     usage: Usage,
     /// The name that certificates have for `usage`.
     algorithm: AlgorithmIdentifierOwned,
-}
-
-/// A new certificate, without what its signer adds.
-pub struct Content {
-    pub issuer: Name,
-    pub subject: Name,
-    pub key: SubjectPublicKeyInfoOwned,
-    pub validity: Validity,
-    pub extensions: Extensions,
 }
 
 impl Signer {
@@ -105,37 +71,6 @@ impl Signer {
     pub fn certificate(&self, context: &mut Context, content: Content) -> Result<Vec<u8>, Failure> {
         let statement = content.statement(self.algorithm.clone())?;
         self.signed(context, &Any::from_der(&statement).map_err(unwritten)?)
-    }
-}
-
-impl Content {
-    /// The DER that is signed, with a random serial number.
-    pub fn statement(self, signature: AlgorithmIdentifierOwned) -> Result<Vec<u8>, Error> {
-        let mut serial = [0; 16];
-        random::fill(&mut serial)?;
-        serial[0] = serial[0] & 0x3f | 0x40;
-        let Content { issuer, subject, key, validity, extensions } = self;
-        let statement = SerialNumber::new(&serial).and_then(|serial_number| {
-            Statement {
-                version: Version::V3,
-                serial_number,
-                signature,
-                issuer,
-                validity,
-                subject,
-                key,
-                extensions,
-            }
-            .to_der()
-        });
-        statement.map_err(|_| Error::GeneralError)
-    }
-}
-
-impl Signed {
-    pub fn der(what: &[u8], algorithm: AlgorithmIdentifierOwned, signature: &[u8]) -> der::Result<Vec<u8>> {
-        Signed { what: Any::from_der(what)?, algorithm, signature: BitString::from_bytes(signature)? }
-            .to_der()
     }
 }
 

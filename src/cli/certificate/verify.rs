@@ -1,10 +1,9 @@
 //! Verifies the signature of a request or a certificate. The AlgorithmIdentifier is parsed, because tools encode the same
 //! algorithm in several ways.
 
-use super::signer::{Signed, unwritten};
+use super::signer::unwritten;
 use crate::crypto::signature;
 use crate::crypto::usual::Usage;
-use crate::key::import::sound::{Half, half, public_key};
 use crate::output::Failure;
 use cryptoki_sys::*;
 use der::oid::ObjectIdentifier;
@@ -15,6 +14,8 @@ use strongroom_base::error::Error;
 use strongroom_client::admin::Session;
 use strongroom_crypto::Hash;
 use strongroom_crypto::pkcs8::{self, PublicKey};
+use strongroom_keyfile::sound::{Half, half, public_key};
+use strongroom_keyfile::x509::Signed;
 use strongroom_model::Purpose;
 use strongroom_model::mechanism::{self, Mechanism, Params, Shape};
 use strongroom_model::object::Value;
@@ -166,7 +167,7 @@ fn acceptable_key(info: &SubjectPublicKeyInfoOwned) -> Result<Half, Failure> {
             (oid, _)
                 if [RSA_ENCRYPTION, ID_RSASSA_PSS].contains(&oid) || pkcs8::decode_public(&der).is_some() =>
             {
-                failure.words().0
+                failure.message.trim_end_matches('.').to_owned()
             }
             (ID_DSA, _) => "Its key is a DSA key, and DSA is no longer approved for signatures".into(),
             (ID_EC_PUBLIC_KEY, Some(curve)) => {

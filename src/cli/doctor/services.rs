@@ -62,7 +62,7 @@ fn at_socket(slot: &RemoteSlot) -> Vec<Finding> {
 /// Programs that may connect to this host's service, and could also reach its tokens' files.
 #[cfg(unix)]
 pub fn walls(config: &strongroom_model::config::Config) -> Vec<Finding> {
-    use crate::serve::walls::{self, Breach};
+    use strongroom_server::walls::{self, Breach};
     let breaches = walls::breaches(config).into_iter();
     let found = |breach: &Breach| format!("programs that may connect can write to {}, too", breach.path);
     breaches.map(|breach| Finding::wrong("service", found(&breach), format!("{}.", breach.mend()))).collect()

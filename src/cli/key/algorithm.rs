@@ -2,6 +2,7 @@
 
 use cryptoki_sys::*;
 use strongroom_crypto::{Curve, Edwards, Montgomery, ml_dsa, ml_kem, slh_dsa};
+use strongroom_keyfile::names::{curve_name, ml_dsa_name, ml_kem_name, slh_dsa_name};
 use strongroom_model::mechanism;
 use strongroom_model::object::Value;
 use strongroom_model::object::attribute::AttributeType;
@@ -51,52 +52,4 @@ pub fn name<'a>(attribute: impl Fn(AttributeType) -> Option<&'a Value>) -> Optio
         },
         _ => return None,
     })
-}
-
-pub fn curve_name(curve: Curve) -> &'static str {
-    match curve {
-        Curve::P224 => "P-224",
-        Curve::P256 => "P-256",
-        Curve::P384 => "P-384",
-        Curve::P521 => "P-521",
-        Curve::Secp256k1 => "secp256k1",
-        Curve::BrainpoolP256 => "brainpoolP256r1",
-        Curve::BrainpoolP320 => "brainpoolP320r1",
-        Curve::BrainpoolP384 => "brainpoolP384r1",
-        Curve::BrainpoolP512 => "brainpoolP512r1",
-    }
-}
-
-pub fn ml_dsa_name(set: ml_dsa::Set) -> &'static str {
-    match set {
-        ml_dsa::Set::MlDsa44 => "ML-DSA-44",
-        ml_dsa::Set::MlDsa65 => "ML-DSA-65",
-        ml_dsa::Set::MlDsa87 => "ML-DSA-87",
-    }
-}
-
-/// The parameter set as the command writes it; FIPS 205 has capitals.
-pub fn slh_dsa_name(set: slh_dsa::Set) -> &'static str {
-    match set {
-        slh_dsa::Set::Sha2_128s => "sha2-128s",
-        slh_dsa::Set::Sha2_128f => "sha2-128f",
-        slh_dsa::Set::Sha2_192s => "sha2-192s",
-        slh_dsa::Set::Sha2_192f => "sha2-192f",
-        slh_dsa::Set::Sha2_256s => "sha2-256s",
-        slh_dsa::Set::Sha2_256f => "sha2-256f",
-        slh_dsa::Set::Shake128s => "shake-128s",
-        slh_dsa::Set::Shake128f => "shake-128f",
-        slh_dsa::Set::Shake192s => "shake-192s",
-        slh_dsa::Set::Shake192f => "shake-192f",
-        slh_dsa::Set::Shake256s => "shake-256s",
-        slh_dsa::Set::Shake256f => "shake-256f",
-    }
-}
-
-pub fn ml_kem_name(set: ml_kem::Set) -> &'static str {
-    match set {
-        ml_kem::Set::MlKem512 => "ML-KEM-512",
-        ml_kem::Set::MlKem768 => "ML-KEM-768",
-        ml_kem::Set::MlKem1024 => "ML-KEM-1024",
-    }
 }

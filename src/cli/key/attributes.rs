@@ -1,5 +1,7 @@
 //! Attributes in words: `NAME=VALUE` as in CloudHSM's command, `key set-attribute`, and filters.
 
+pub use strongroom_model::object::Assignment;
+
 use super::find::{CLASSES, called, find_one, tell_namesakes};
 use super::names;
 use super::versions::Only;
@@ -25,9 +27,6 @@ use strongroom_model::token::Role;
 
 /// The DER tag (X.680 §8.6).
 const PRINTABLE_STRING: u8 = 0x13;
-
-/// An attribute and its wanted value.
-pub type Assignment = (AttributeType, Value);
 
 #[derive(clap::Args)]
 pub struct SetAttribute {

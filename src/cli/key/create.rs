@@ -1,6 +1,6 @@
 //! `key create`: makes a key from a name and a type alone.
 
-use super::algorithm::{HMAC_BYTES, slh_dsa_name};
+use super::algorithm::HMAC_BYTES;
 use super::find::{ambiguous, called};
 use super::generate::{CurveName, Halves, MlDsaSet, MlKemSet, Pair, Secret, Symmetric};
 use super::list::described;
@@ -14,6 +14,7 @@ use cryptoki_sys::{CKO_PRIVATE_KEY, CKO_SECRET_KEY};
 use serde_json::json;
 use strongroom_base::format;
 use strongroom_crypto::slh_dsa;
+use strongroom_keyfile::names::slh_dsa_name;
 use strongroom_model::token::Role;
 
 #[derive(clap::Args)]

@@ -1,7 +1,5 @@
 //! `key info` and `key generate-file`: describe a key, and export its public half.
 
-pub use super::algorithm::{curve_name, ml_dsa_name, ml_kem_name, slh_dsa_name};
-
 use super::attributes;
 use super::find::{ambiguous, called};
 use super::list::{Row, described};
@@ -9,13 +7,14 @@ use super::result::written;
 use crate::context::Context;
 use crate::mechanism::key_types;
 use crate::output::{Answer, Failure, Outcome};
-use crate::pem;
 use cryptoki_sys::*;
 use serde::Serialize;
 use serde_json::json;
 use std::path::Path;
 use strongroom_client::admin::Session;
 use strongroom_crypto::{Curve, Edwards, Montgomery};
+use strongroom_keyfile::names::curve_name;
+use strongroom_keyfile::pem;
 use strongroom_model::object::Value;
 use strongroom_model::object::attribute::AttributeType;
 use strongroom_model::token::Handle;

@@ -7,7 +7,7 @@ use cryptoki_sys::*;
 use strongroom_base::format;
 use strongroom_client::admin::Session;
 use strongroom_model::object::Value;
-use strongroom_model::object::attribute::AttributeType;
+use strongroom_model::object::text;
 use strongroom_model::token::Handle;
 
 pub const CLASSES: [(&str, u64); 3] =
@@ -128,9 +128,4 @@ pub fn tell_namesakes(session: &Session, label: &str) -> Result<(), Failure> {
         }
     }
     Ok(())
-}
-
-/// An attribute whose value is a text.
-pub fn text(kind: AttributeType, text: &str) -> (AttributeType, Value) {
-    (kind, Value::Bytes(text.as_bytes().to_vec()))
 }

@@ -2,10 +2,9 @@
 //! The keys are stored in the token's file. The token's rules decide every attribute that the user does not give.
 
 use super::attributes::{Assignment, assignment};
-use super::find::{tell_namesakes, text};
+use super::find::tell_namesakes;
 use crate::Run;
 use crate::context::Context;
-use crate::key::describe::slh_dsa_name;
 use crate::mechanism::named;
 use crate::output::{Answer, Failure, Outcome};
 use crate::parameters::{Bytes, hex};
@@ -16,9 +15,10 @@ use std::collections::BTreeSet;
 use strongroom_base::error::Error;
 use strongroom_client::admin::Session;
 use strongroom_crypto::{Curve, Edwards, Montgomery, random, slh_dsa};
+use strongroom_keyfile::names::slh_dsa_name;
 use strongroom_model::mechanism;
 use strongroom_model::object::attribute::CKA_STRONGROOM_SHARED_WITH;
-use strongroom_model::object::{Template, Value};
+use strongroom_model::object::{Template, Value, text};
 use strongroom_model::token::Handle;
 
 #[derive(clap::Subcommand)]

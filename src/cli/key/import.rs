@@ -2,19 +2,10 @@
 //! reported as imported, all of it is stored, whatever happens later. CKA_LOCAL, CKA_ALWAYS_SENSITIVE and
 //! CKA_NEVER_EXTRACTABLE are always false for imported keys.
 
-mod ber;
-mod diagnosis;
-mod encryption;
-mod jwk;
-mod legacy_pem;
-mod other_forms;
+pub mod options;
 #[cfg(unix)]
 mod pkcs11;
-mod pkcs12;
 pub mod place;
-pub mod read;
-pub mod sound;
-mod ssh;
 mod transport;
 pub mod wrapped;
 
@@ -22,17 +13,20 @@ use super::find;
 use super::method::{Hashes, Method};
 use crate::Run;
 use crate::context::Context;
+use crate::key::import::options::{Encoding, KeyPassword};
 use crate::output::{Answer, Failure, Outcome, notice};
 use crate::progress::Progress;
 use cryptoki_sys::*;
 use place::{Placed, Placing, Refused};
-use read::{Encoding, Item, KeyPassword, Kind};
 use serde_json::{Value as Json, json};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use strongroom_base::error::Error;
 use strongroom_base::format::hex;
+use strongroom_base::problem::Problem;
 use strongroom_client::admin::Session;
+use strongroom_keyfile::read;
+use strongroom_keyfile::read::{Item, Kind};
 use wrapped::{KeyTypeClass, Wrapped};
 
 /// Bring in keys that were made elsewhere: `key import FILE` finds out what the file is.
@@ -232,12 +226,12 @@ pub fn files(
     paths: &[PathBuf],
     extensions: &[&str],
     placing: &Placing,
-    mut read: impl FnMut(&Path) -> Result<Vec<Item>, Failure>,
+    mut read: impl FnMut(&Path) -> Result<Vec<Item>, Problem>,
 ) -> Outcome {
     let paths = walked(paths, extensions)?;
     let files: Vec<_> = paths.iter().map(|path| (path.display().to_string(), path)).collect();
     each(context, "file", &files, placing, false, |path, session| {
-        place::place(session, placing, &read(path)?, &read::stem(path))
+        place::place(session, placing, &read(path).map_err(Failure::from)?, &read::stem(path))
     })
 }
 
@@ -363,7 +357,7 @@ impl Run for Command {
                     SecretType::GenericSecret => CKK_GENERIC_SECRET,
                 };
                 files(context, paths, &["bin", "key", "hex"], placing, |path| {
-                    let value = read::secret(path, *encoding)?;
+                    let value = read::secret(path, encoding.map(Into::into))?;
                     Ok(vec![Item { kind: Kind::Secret(number, value), name: None }])
                 })
             }

@@ -1,44 +1,16 @@
 //! What a key is to the user's key stores for AWS KMS, which a rotation has to know. `kms/store.rs` makes their objects.
 
-use super::find::text;
 use super::state;
 use crate::output::Failure;
 use cryptoki_sys::*;
-use serde::{Deserialize, Serialize};
 use strongroom_base::error::Error;
 use strongroom_client::admin::Session;
+use strongroom_model::key_store::{KEY, STORE, Settings};
 use strongroom_model::object::attribute::{
     CKA_STRONGROOM_GIVEN_BY, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_SERIES,
 };
-use strongroom_model::object::{Template, Value};
+use strongroom_model::object::{Template, Value, text};
 use strongroom_model::token::Handle;
-
-/// CKA_APPLICATION of a store.
-pub const STORE: &str = strongroom_model::token::KMS_STORE;
-/// CKA_APPLICATION of an entry in a store's list of keys.
-pub const KEY: &str = "AWS KMS key";
-
-/// What a store's data object says.
-#[derive(Clone, Debug, Deserialize, PartialEq, Eq, Serialize)]
-pub struct Settings {
-    pub prefix: String,
-    pub region: String,
-    #[serde(default)]
-    pub opens_sample_proxy: bool,
-    /// The access key ids that are valid, newest first.
-    pub credentials: Vec<String>,
-}
-
-impl Settings {
-    /// The path that KMS gets.
-    pub fn uri_path(&self) -> String {
-        format!("/{}/kms/xks/v1", self.prefix)
-    }
-}
-
-pub fn label_of_credentials(store: &str, access_key_id: &str) -> String {
-    format!("AWS KMS {store} {access_key_id}")
-}
 
 /// Refuses a key by which KMS signs its requests: only `rotate-credentials` tells KMS of the new one.
 pub fn must_not_be_credentials(session: &Session, key: Handle) -> Result<(), Failure> {

@@ -1,9 +1,7 @@
 //! Bring your own key. A transport key pair is made here, and its public half goes to the customer. The customer wraps
 //! their key with it (`openssl`, or `key wrap-for`, which needs no token), and `key import wrapped` imports it.
 
-use super::find::text;
 use super::generate::{fresh_id, pair, template};
-use super::import::read::{self, Encoding, Item, Kind};
 use super::method::{Hashes, Method};
 use super::names::argument;
 use super::result::write_wrapped_key;
@@ -11,6 +9,7 @@ use super::state::day;
 use super::{attributes, describe};
 use crate::Run;
 use crate::context::Context;
+use crate::key::import::options::{Encoding, KeyPassword};
 use crate::output::{Answer, Failure, Outcome};
 use cryptoki_sys::*;
 use serde_json::json;
@@ -19,8 +18,9 @@ use std::sync::Arc;
 use strongroom_base::format::hex;
 use strongroom_crypto::Secret;
 use strongroom_crypto::pkcs8::{self, PublicKey};
+use strongroom_keyfile::read::{self, Item, Kind};
 use strongroom_model::mechanism::Key;
-use strongroom_model::object::{Object, Value};
+use strongroom_model::object::{Object, Value, text};
 
 #[derive(clap::Subcommand)]
 pub enum Command {
@@ -59,7 +59,7 @@ pub struct WrapFor {
     #[arg(long, value_enum, requires = "secret")]
     encoding: Option<Encoding>,
     #[command(flatten)]
-    password: read::KeyPassword,
+    password: KeyPassword,
     #[command(flatten)]
     hashes: Hashes,
     /// The file to write [default: standard output].
@@ -124,7 +124,7 @@ impl WrapFor {
     /// The key to wrap: PKCS#8 for a private key, the bytes alone for a secret one.
     fn payload(&self) -> Result<Secret, Failure> {
         if self.secret {
-            return read::secret(&self.key, self.encoding);
+            return Ok(read::secret(&self.key, self.encoding.map(Into::into))?);
         }
         let found = read::keys(&self.key, &mut self.password.reader())?;
         let mut private = found.into_iter().filter_map(|item| match item.kind {

@@ -13,6 +13,7 @@ use cryptoki_sys::*;
 use serde_json::json;
 use std::path::PathBuf;
 use strongroom_base::format::hex;
+use strongroom_keyfile::read;
 use strongroom_model::object::Value;
 use strongroom_model::object::attribute::CKA_STRONGROOM_SUSPENDED;
 
@@ -83,10 +84,10 @@ impl Run for Wrap {
 
 impl Run for Unwrap {
     fn run(&self, context: &mut Context) -> Outcome {
-        let blob = super::import::read::file(&self.path)?;
+        let blob = read::file(&self.path)?;
         let session = context.user_session()?;
         let unwrapping = find_one(&session, &self.unwrapping, &[CKO_PRIVATE_KEY, CKO_SECRET_KEY])?;
-        let label = super::import::read::stem(&self.path);
+        let label = read::stem(&self.path);
         let (method, kind, hashes, placing) = (self.method, self.key_type_class, &self.hashes, &self.placing);
         let name = &self.unwrapping;
         Wrapped { method, kind, hashes, unwrapping, name, blob: &blob, placing }.import(&session, &label)

@@ -1,23 +1,26 @@
 //! `strongroom kms serve`: logs the users in, and answers KMS until it is told to end.
 
-use super::accounts::{Account, Password};
-use super::http::{CONNECTIONS, NEWCOMER_COST, Proxy};
-use super::tls::Tls;
 use super::unit;
 use crate::context::Context;
+use crate::kms::password::Password;
 use crate::output::{self, Answer, Failure, Outcome};
-use crate::serve::undumpable;
-use crate::service::newcomers::Newcomers;
-use crate::service::{STAYS_DOWN, TypedOptions, UnitCommand, bind_failure, metrics, misconfigured};
+use crate::service::metrics;
+use crate::service::{TypedOptions, UnitCommand, misconfigured};
 use std::io::Write;
 use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
 use std::sync::Arc;
 use strongroom_base::error::Error;
 use strongroom_model::config::{KmsAllowed, KmsConfig, SlotConfig, parse_listen_address, variable};
-use strongroom_server::usable_memory;
+use strongroom_server::newcomers::Newcomers;
+use strongroom_server::supervision::{STAYS_DOWN, bind_failure};
+use strongroom_server::{undumpable, usable_memory};
 use strongroom_token::cluster::sync::cluster_sync;
 use strongroom_token::session::application::Host;
+use strongroom_xks::accounts::Account;
+use strongroom_xks::http::{CONNECTIONS, NEWCOMER_COST, Proxy};
+use strongroom_xks::journal::Journal;
+use strongroom_xks::tls::Tls;
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Semaphore;
@@ -98,7 +101,8 @@ impl Serve {
         if slot.syncs_in_background() {
             cluster_sync().start(&slot);
         }
-        let proxy = Arc::new(Proxy::new(accounts, tls, Newcomers::within(memory, NEWCOMER_COST)));
+        let journal = Journal::new(output::print, output::service_log::is_within_limit);
+        let proxy = Arc::new(Proxy::new(accounts, tls, Newcomers::within(memory, NEWCOMER_COST), journal));
         self.metrics.serve(config.metrics, proxy.numbers.clone())?;
         let served = serve(proxy, config.address);
         cluster_sync().stop();
@@ -140,8 +144,8 @@ fn logged_in(
     let host: &'static Host = Box::leak(Box::new(Host::new(vec![slot.clone()])?));
     undumpable::release_removed_logs(host.tokens());
     let mut accounts = Vec::new();
-    for person in people {
-        let account = Account::new(host, slot.id, person, allowed.to_vec())?;
+    for (user, password) in people {
+        let account = Account::new(host, slot.id, (user, Box::new(password)), allowed.to_vec())?;
         let password = account.password()?;
         account.log_in(&password).map_err(|error| {
             let failure = Failure::new(format!("{} cannot log in: {}.", account.user, error.cause()));
@@ -163,7 +167,7 @@ fn serve(proxy: Arc<Proxy>, address: SocketAddr) -> Outcome {
         let failure = Failure::new(format!("KMS cannot be answered at {address}: {error}.")).next(
             "name another address with --address; ports below 1024 need CAP_NET_BIND_SERVICE, which the unit file has.",
         );
-        bind_failure(failure, &error)
+        Failure::from(bind_failure(failure.into(), &error))
     };
     let listener = TcpListener::bind(address).map_err(failed)?;
     let place = listener.set_nonblocking(true).and_then(|()| listener.local_addr()).map_err(failed)?;

@@ -1,6 +1,5 @@
 //! `strongroom serve status` and `logout`: who uses the service, and who has to log in again.
 
-use super::account;
 use crate::context::Context;
 use crate::hosts;
 use crate::output::{Answer, Failure, Outcome};
@@ -14,6 +13,7 @@ use strongroom_client::protocol::LOG_OUT;
 use strongroom_client::transport::alive::{self, STATUS};
 use strongroom_client::transport::stream::Stream;
 use strongroom_model::config::Address;
+use strongroom_server::account;
 
 #[derive(clap::Args)]
 pub struct Status {

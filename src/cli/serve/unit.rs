@@ -1,6 +1,5 @@
 //! Unit files for systemd: the socket, which programs connect to, and the service, which starts with the first of them.
 
-use super::socket;
 use crate::context::Context;
 use crate::output::Failure;
 use crate::service::{
@@ -10,6 +9,7 @@ use crate::service::{
 use std::os::unix::net::SocketAddr;
 use std::path::Path;
 use strongroom_model::config::{Config, ServiceConfig};
+use strongroom_server::socket;
 
 #[derive(Clone, Copy, clap::ValueEnum)]
 pub enum Unit {

@@ -1,31 +1,9 @@
-//! Numbers for a monitor: OpenMetrics over HTTP. A thread of their own serves them, so that a monitor gets them even while
-//! all others wait for etcd or for the disk.
+//! The options that make a service export metrics.
 
-use super::bind_failure;
-use super::newcomers::Newcomers;
 use crate::output::Failure;
-use http_body_util::Full;
-use hyper::body::Bytes;
-use hyper::header::{ALLOW, CONTENT_TYPE, HeaderValue};
-use hyper::service::service_fn;
-use hyper::{Method, Request, Response, StatusCode};
-use hyper_util::rt::{TokioIo, TokioTimer};
-use prometheus_client::encoding::text::encode;
-use prometheus_client::metrics::info::Info;
-use prometheus_client::registry::Registry;
-use std::convert::Infallible;
-use std::net::{SocketAddr, TcpListener};
-use std::sync::Arc;
-use std::time::Duration;
-use strongroom_base::text::escape_with;
+use std::net::SocketAddr;
 use strongroom_model::config::parse_listen_address;
-
-/// The longest time for one connection, and the most connections at once.
-const PATIENCE: Duration = Duration::from_secs(10);
-const AT_ONCE: usize = 64;
-/// The longest head of a request, in bytes.
-const MAX_HEAD: usize = 16 << 10;
-const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+use strongroom_server::metrics_endpoint::{self, Source};
 
 #[derive(clap::Args)]
 pub struct Options {
@@ -35,12 +13,6 @@ pub struct Options {
     /// Let that be an address that other machines reach.
     #[arg(long, requires = "metrics")]
     metrics_from_network: bool,
-}
-
-/// Where the numbers come from.
-pub trait Source: Send + Sync + 'static {
-    /// Adds the present numbers, or says why there are none.
-    fn register(&self, registry: &mut Registry) -> Result<(), String>;
 }
 
 impl Options {
@@ -61,92 +33,6 @@ impl Options {
     /// Serves the numbers until the process ends, if an option or the configuration gives an address.
     pub fn serve(&self, configured: Option<SocketAddr>, source: impl Source) -> Result<(), Failure> {
         let Some(address) = self.address(configured)? else { return Ok(()) };
-        let failed = |error: std::io::Error| {
-            let failure = Failure::new(format!("Metrics cannot be served on {address}."))
-                .because(&error)
-                .next("choose another address with --metrics, or stop what uses it.");
-            bind_failure(failure, &error)
-        };
-        let listener = TcpListener::bind(address).map_err(failed)?;
-        listener.set_nonblocking(true).map_err(failed)?;
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(failed)?;
-        let source: Arc<dyn Source> = Arc::new(source);
-        let work = move || runtime.block_on(listen(listener, source));
-        std::thread::Builder::new().name("metrics".into()).spawn(work).map(drop).map_err(failed)
+        Ok(metrics_endpoint::serve(address, source)?)
     }
-}
-
-async fn listen(listener: TcpListener, source: Arc<dyn Source>) {
-    let Ok(listener) = tokio::net::TcpListener::from_std(listener) else { return };
-    // Nobody authenticates here, so each connection keeps its place to its end.
-    let room = Newcomers::new(AT_ONCE, 2 * MAX_HEAD);
-    loop {
-        let Ok((stream, from)) = listener.accept().await else {
-            // Usually no file descriptor is free; one may be soon.
-            tokio::time::sleep(Duration::from_secs(1)).await;
-            continue;
-        };
-        let (source, place) = (Arc::clone(&source), room.admit(from.ip().into()).await);
-        tokio::spawn(async move {
-            let service = service_fn(|request| {
-                let answer = answered(&*source, &request);
-                async { Ok::<_, Infallible>(answer) }
-            });
-            let mut http = hyper::server::conn::http1::Builder::new();
-            http.timer(TokioTimer::new())
-                .header_read_timeout(PATIENCE)
-                .keep_alive(false)
-                .max_buf_size(MAX_HEAD);
-            let served = http.serve_connection(TokioIo::new(stream), service);
-            // A client that left or was too slow can ask again.
-            place.within(PATIENCE, served).await;
-        });
-    }
-}
-
-type Answer = Response<Full<Bytes>>;
-
-fn answer(status: StatusCode, text: String) -> Answer {
-    let mut answer = Response::new(Full::new(text.into()));
-    *answer.status_mut() = status;
-    answer
-}
-
-fn answered<B>(source: &dyn Source, request: &Request<B>) -> Answer {
-    if request.uri().path() != "/metrics" {
-        return answer(StatusCode::NOT_FOUND, "metrics are at /metrics\n".into());
-    }
-    if !matches!(*request.method(), Method::GET | Method::HEAD) {
-        let mut refused = answer(StatusCode::METHOD_NOT_ALLOWED, String::new());
-        refused.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
-        return refused;
-    }
-    match text(source) {
-        Ok(text) => {
-            let mut shown = answer(StatusCode::OK, text);
-            shown.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(OPENMETRICS));
-            shown
-        }
-        Err(why) => answer(StatusCode::SERVICE_UNAVAILABLE, why + "\n"),
-    }
-}
-
-fn text(source: &dyn Source) -> Result<String, String> {
-    let mut registry = Registry::with_prefix("strongroom");
-    let build = [("version", env!("CARGO_PKG_VERSION"))];
-    registry.register("build", "What runs here", Info::new(build));
-    source.register(&mut registry)?;
-    let mut text = String::new();
-    encode(&mut text, &registry).map_err(|error| error.to_string())?;
-    Ok(escape_labels(&text))
-}
-
-/// The encoder escapes only newlines, quotes and backslashes in label values, and OpenMetrics has no other escapes. So other
-/// unsafe characters are spelled out, with an escaped backslash: ESC becomes `\\u{1b}`.
-fn escape_labels(metrics: &str) -> String {
-    let spell_out = |c: char, out: &mut String| {
-        out.push('\\');
-        out.extend(c.escape_unicode());
-    };
-    escape_with(metrics, &['\n'], spell_out).into_owned()
 }

@@ -8,6 +8,8 @@ mod doctor;
 mod link;
 pub mod machine;
 mod password;
+pub mod serve;
+pub mod system;
 
 pub use doctor::findings;
 

@@ -68,13 +68,6 @@ pub fn usual_configuration() -> PathBuf {
         .unwrap_or_else(|| "config.toml".into())
 }
 
-/// As cmd and PowerShell take it.
-pub fn quoted(path: &Path) -> String {
-    let name = path.display().to_string();
-    let is_plain = name.chars().all(|c| c.is_alphanumeric() || r"\/:._-".contains(c));
-    if is_plain { name } else { format!("\"{name}\"") }
-}
-
 pub fn goes_to_journal() -> bool {
     false
 }

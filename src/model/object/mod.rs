@@ -177,3 +177,11 @@ impl Object {
         all
     }
 }
+
+/// An attribute with its value.
+pub type Assignment = (AttributeType, Value);
+
+/// An attribute whose value is a text.
+pub fn text(kind: AttributeType, text: &str) -> (AttributeType, Value) {
+    (kind, Value::Bytes(text.as_bytes().to_vec()))
+}

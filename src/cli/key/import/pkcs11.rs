@@ -3,9 +3,8 @@
 
 mod module;
 
+use super::each;
 use super::place::{self, Placed, Placing, Refused};
-use super::read::{Item, Kind};
-use super::{diagnosis, each};
 use crate::context::Context;
 use crate::identity::{ask, variable};
 use crate::key::describe::Seen;
@@ -17,6 +16,8 @@ use std::path::{Path, PathBuf};
 use strongroom_base::format::hex;
 use strongroom_client::admin::Session as OwnSession;
 use strongroom_crypto::{Secret, aes, pkcs8};
+use strongroom_keyfile::diagnosis;
+use strongroom_keyfile::read::{Item, Kind};
 use strongroom_model::object::Value;
 use strongroom_pkcs11::MANUFACTURER;
 
@@ -188,8 +189,9 @@ impl Original {
             _ => {
                 let bytes = self.unwrapped(session)?;
                 Kind::Private(pkcs8::decode_wrapped(&bytes).map_err(|_| {
-                    let unpadded = super::ber::split(&bytes).map_or(&bytes[..], |(key, _)| key.whole);
-                    diagnosis::explain(Path::new(&self.name()), unpadded, Some("key"))
+                    let unpadded =
+                        strongroom_keyfile::ber::split(&bytes).map_or(&bytes[..], |(key, _)| key.whole);
+                    Failure::from(diagnosis::explain(Path::new(&self.name()), unpadded, Some("key")))
                 })?)
             }
         })

@@ -4,12 +4,9 @@
 mod renewal;
 mod secret;
 
-use super::read::{Item, Kind};
-use super::sound::{Half, material, pss_public, public_info, public_key};
 use crate::ignored;
 use crate::key::attributes::{Assignment, assignment};
 use crate::key::describe::Seen;
-use crate::key::find::text;
 use crate::key::generate::template;
 use crate::output::{Failure, notice, reasons};
 use crate::parameters::{Bytes, hex};
@@ -19,9 +16,11 @@ use strongroom_base::error::Error;
 use strongroom_client::admin::Session;
 use strongroom_crypto::Hash;
 use strongroom_crypto::pkcs8::PrivateKey;
+use strongroom_keyfile::read::{Item, Kind};
+use strongroom_keyfile::sound::{Half, material, pss_public, public_info, public_key};
 use strongroom_model::config::Switch;
 use strongroom_model::mechanism::{self, Mechanism};
-use strongroom_model::object::{Template, Value};
+use strongroom_model::object::{Template, Value, text};
 use strongroom_model::token::Handle;
 use x509_parser::parse_x509_certificate;
 

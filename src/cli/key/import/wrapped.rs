@@ -1,7 +1,7 @@
 //! Imports a wrapped key, for `key unwrap` and `key import wrapped`.
 
 use super::place::{Placing, final_place};
-use crate::key::find::{tell_namesakes, text};
+use crate::key::find::tell_namesakes;
 use crate::key::generate::template;
 use crate::key::method::{Hashes, Method, not_allowed};
 use crate::output::{Answer, Failure, Outcome};
@@ -10,7 +10,7 @@ use serde_json::json;
 use strongroom_base::error::Error;
 use strongroom_base::format::hex;
 use strongroom_client::admin::Session;
-use strongroom_model::object::{Template, Value};
+use strongroom_model::object::{Template, Value, text};
 use strongroom_model::token::Handle;
 
 /// What a wrapped key is, as CloudHSM's command calls it.

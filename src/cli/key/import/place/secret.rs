@@ -2,7 +2,6 @@
 
 use super::{Placer, label_of, like, stored};
 use crate::key::describe::Seen;
-use crate::key::find::text;
 use crate::key::generate::template;
 use crate::output::Failure;
 use crate::parameters::Bytes;
@@ -10,7 +9,7 @@ use cryptoki_sys::*;
 use strongroom_base::format::hex;
 use strongroom_crypto::Secret;
 use strongroom_model::mechanism::import;
-use strongroom_model::object::{Object, Value, check_value};
+use strongroom_model::object::{Object, Value, check_value, text};
 
 impl Placer<'_> {
     pub(super) fn secret(&mut self, kind: u64, value: &Secret, name: Option<&String>) -> Result<(), Failure> {

@@ -1,0 +1,52 @@
+//! The options of commands that read key files.
+
+use crate::identity;
+use std::path::PathBuf;
+use strongroom_crypto::Secret;
+use strongroom_keyfile::read::{self, Passwords};
+
+#[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum Encoding {
+    Binary,
+    Hex,
+    Base64,
+}
+
+impl From<Encoding> for read::Encoding {
+    fn from(encoding: Encoding) -> read::Encoding {
+        match encoding {
+            Encoding::Binary => read::Encoding::Binary,
+            Encoding::Hex => read::Encoding::Hex,
+            Encoding::Base64 => read::Encoding::Base64,
+        }
+    }
+}
+
+/// Where the password of a file of keys comes from.
+#[derive(clap::Args)]
+pub struct KeyPassword {
+    /// A file with the password of the file of keys [or STRONGROOM_KEY_PASSWORD].
+    #[arg(long, value_name = "FILE")]
+    key_password_file: Option<PathBuf>,
+    /// An open file descriptor with the password of the file of keys.
+    #[arg(long, value_name = "NUMBER", conflicts_with = "key_password_file", hide = cfg!(windows))]
+    key_password_fd: Option<u32>,
+}
+
+impl KeyPassword {
+    /// Reads a password from a file or a variable once. Without one, it prompts for each key file.
+    pub fn reader(&self) -> Passwords<'_> {
+        let mut cached: Option<Secret> = None;
+        Passwords::new(move |path| {
+            if let Some(password) = &cached {
+                return Ok(password.clone());
+            }
+            let (file, descriptor) = (self.key_password_file.as_deref(), self.key_password_fd);
+            let (password, was_prompted) = identity::password_of_keys(file, descriptor, path)?;
+            if !was_prompted {
+                cached = Some(password.clone());
+            }
+            Ok(password)
+        })
+    }
+}

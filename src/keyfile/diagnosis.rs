@@ -1,0 +1,272 @@
+//! Explains why DER or BER could not be imported: it is truncated, it is damaged, or it is well-formed and holds
+//! something that is not supported. Every reader of such data asks here after it has failed; nothing here accepts a file.
+
+use crate::ber::{self, Element, Malformed};
+use crate::other_forms::{self, DH_PARAMETERS, DSA, DSA_PARAMETERS, EC_PARAMETERS, REQUEST, REVOCATIONS};
+use crate::read::{IMPORTABLE, damaged};
+use const_oid::ObjectIdentifier;
+use const_oid::db::{DB, rfc5911, rfc5912};
+use std::path::Path;
+use strongroom_base::path::quoted;
+use strongroom_base::problem::Problem;
+use strongroom_crypto::der::{GENERALIZED_TIME, INTEGER, OCTET_STRING, OID, SEQUENCE, UTC_TIME};
+use strongroom_crypto::{Curve, Edwards, Montgomery, Secret, dh, ml_dsa, ml_kem, slh_dsa};
+
+const BIT_STRING: u8 = 0x03;
+const ENUMERATED: u8 = 0x0a;
+const IA5_STRING: u8 = 0x16;
+const CONTEXT_0: u8 = 0xa0;
+
+/// dhKeyAgreement (PKCS #3).
+const DH: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.113549.1.3.1");
+/// pkcs-5 (RFC 8018 §A.3). Its first numbers are the ciphers of PBES1.
+const PKCS5: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.113549.1.5");
+const LAST_PBES1: u32 = 11;
+/// The longest number of an ECDSA signature, in bytes: that of P-521.
+const MAX_SIGNATURE_NUMBER: usize = 66;
+
+/// The failure for a file that ends too early. `detail` says how that shows.
+pub fn truncated(path: &Path, detail: &str) -> Problem {
+    damaged(path, &format!("it is truncated: {detail}")).next("copy the whole file again.")
+}
+
+/// Checks that the bytes are exactly one complete element.
+pub fn check_complete(path: &Path, bytes: &[u8]) -> Result<(), Problem> {
+    match ber::split(bytes) {
+        Ok((_, [])) => Ok(()),
+        _ if has_converted_line_ends(bytes) => {
+            Err(damaged(path, "it is binary, and was damaged by a conversion to Windows line ends")
+                .next("copy the whole file again, in binary mode."))
+        }
+        Err(Malformed::Truncated) => {
+            Err(truncated(path, &format!("its DER is incomplete after {} bytes", bytes.len())))
+        }
+        Ok((_, rest)) => Err(damaged(
+            path,
+            &format!("it is damaged: {} more byte(s) follow the end of its DER", rest.len()),
+        )),
+        Err(_) => Err(damaged(path, "its DER is damaged")),
+    }
+}
+
+/// Whether a carriage return was put before each line feed. The result is longer than its own length says; with an
+/// indefinite length, it is complete once the conversion is undone.
+fn has_converted_line_ends(bytes: &[u8]) -> bool {
+    let is_inserted = |index: usize| bytes[index..].starts_with(b"\r\n");
+    let restored: Vec<_> =
+        (0..bytes.len()).filter(|index| !is_inserted(*index)).map(|index| bytes[index]).collect();
+    let restored = Secret::from(restored);
+    let line_feeds = bytes.iter().filter(|byte| **byte == b'\n').count();
+    let is_whole = ber::split(bytes).is_ok() || ber::split(&restored).is_ok();
+    is_whole && line_feeds > 0 && bytes.len() - restored.len() == line_feeds
+}
+
+/// The failure for DER that no reader accepted. `label` is that of its PEM block, if it has one.
+pub fn explain(path: &Path, der: &[u8], label: Option<&str>) -> Problem {
+    if let Err(failure) = check_complete(path, der) {
+        return failure;
+    }
+    let known = ber::split(der).ok().and_then(|(element, _)| identify(path, element));
+    known.unwrap_or_else(|| match label {
+        Some(label) => damaged(path, &format!("its {label} is damaged")),
+        None if ber::is_well_formed(der) => no_key(path, "well-formed DER of an unknown structure"),
+        None => damaged(path, "its DER is damaged"),
+    })
+}
+
+/// The failure for a key of an algorithm or curve that is not supported.
+pub fn unsupported_key(path: &Path, what: &str) -> Problem {
+    damaged(path, &format!("it is {what}, which is not supported")).next(IMPORTABLE)
+}
+
+pub fn multi_prime(path: &Path) -> Problem {
+    damaged(path, "its RSA key has more than two primes")
+        .next("make a new key here: such a key cannot be converted.")
+}
+
+/// The name of the algorithm in an AlgorithmIdentifier; for PBES2, the names of its key derivation and its cipher.
+pub fn algorithm_name(identifier: &[u8]) -> Option<String> {
+    let fields = ber::split(identifier).ok()?.0.children()?;
+    let algorithm = oid(fields.first()?)?;
+    if algorithm.parent() == Some(PKCS5) && algorithm.arcs().last().is_some_and(|arc| arc <= LAST_PBES1) {
+        return Some(format!("PBES1 ({algorithm})"));
+    }
+    let nested = fields.get(1).and_then(Element::children).unwrap_or_default();
+    let nested: Vec<_> = nested.iter().filter_map(|part| oid(part.children()?.first()?)).map(name).collect();
+    Some(if nested.is_empty() { name(algorithm) } else { nested.join(" and ") })
+}
+
+fn no_key(path: &Path, what: &str) -> Problem {
+    damaged(path, &format!("it is {what}, not a key or a certificate"))
+}
+
+fn damaged_key(path: &Path) -> Problem {
+    damaged(path, "its key is damaged, or its parts do not belong together")
+}
+
+fn oid(element: &Element<'_>) -> Option<ObjectIdentifier> {
+    ObjectIdentifier::from_bytes(element.contents).ok().filter(|_| element.tag == OID)
+}
+
+fn name(oid: ObjectIdentifier) -> String {
+    DB.by_oid(&oid).map_or_else(|| oid.to_string(), |name| format!("{name} ({oid})"))
+}
+
+fn tags(elements: &[Element<'_>]) -> Vec<u8> {
+    elements.iter().map(|element| element.tag).collect()
+}
+
+/// Recognises a structure by the types of its fields.
+fn identify(path: &Path, element: Element<'_>) -> Option<Problem> {
+    if element.tag == OID {
+        return Some(other_forms::block(path, EC_PARAMETERS));
+    }
+    let fields = element.children()?;
+    let inner = |index: usize| fields[index].children().map(|inner| tags(&inner));
+    Some(match tags(&fields)[..] {
+        // PrivateKeyInfo (RFC 5958), SubjectPublicKeyInfo (RFC 5280), and ECPrivateKey (RFC 5915).
+        [INTEGER, SEQUENCE, OCTET_STRING, ..] => key(path, &fields[1], Some(fields[2].contents))?,
+        [SEQUENCE, BIT_STRING] => key(path, &fields[0], None)?,
+        [INTEGER, OCTET_STRING, CONTEXT_0, ..] => curve(path, fields[2].children()?.first(), true),
+        [INTEGER, OCTET_STRING, ..] => curve(path, None, true),
+        // SpecifiedECDomain (SEC 1 §C.2).
+        [INTEGER, SEQUENCE, SEQUENCE, OCTET_STRING, INTEGER, ..] => other_forms::block(path, EC_PARAMETERS),
+        [INTEGER, INTEGER, ..] => numbers(path, &fields)?,
+        [OID] | [OID, CONTEXT_0] => content_info(path, oid(&fields[0])?, fields.get(1)),
+        [SEQUENCE, SEQUENCE, BIT_STRING, ..] => signed(path, &inner(0)?)?,
+        [ENUMERATED, ..] => no_key(path, "an OCSP response"),
+        [SEQUENCE] | [SEQUENCE, CONTEXT_0] if inner(0)?.contains(&SEQUENCE) => {
+            no_key(path, "an OCSP request")
+        }
+        [INTEGER, SEQUENCE, ..] if inner(1)? == [SEQUENCE, OCTET_STRING] => {
+            no_key(path, "a time-stamp request")
+        }
+        [SEQUENCE, SEQUENCE] if inner(0)?.starts_with(&[INTEGER]) && inner(1)? == [OID, CONTEXT_0] => {
+            no_key(path, "a time-stamp response")
+        }
+        _ => return None,
+    })
+}
+
+/// `private` is the key inside a PrivateKeyInfo; a public key has none.
+fn key(path: &Path, algorithm: &Element<'_>, private: Option<&[u8]>) -> Option<Problem> {
+    let algorithm = algorithm.children()?;
+    let (identifier, parameters) = (algorithm.first()?, algorithm.get(1));
+    Some(match oid(identifier)? {
+        rfc5912::ID_DSA => other_forms::block(path, DSA),
+        rfc5912::ID_EC_PUBLIC_KEY => curve(path, parameters, private.is_some()),
+        rfc5912::RSA_ENCRYPTION | rfc5912::ID_RSASSA_PSS => {
+            let fields = private.and_then(|key| ber::split(key).ok()?.0.children());
+            if fields.is_some_and(|fields| is_multi_prime(&fields)) {
+                multi_prime(path)
+            } else {
+                damaged_key(path)
+            }
+        }
+        DH => match parameters?.children()?[..] {
+            [prime, base, ..] if dh::Group::new(digits(&prime), digits(&base)).is_ok() => damaged_key(path),
+            _ => unsupported_key(path, "a Diffie-Hellman key in a custom group"),
+        },
+        rfc5912::DHPUBLICNUMBER => unsupported_key(path, "a Diffie-Hellman key in the format of X9.42"),
+        _ if is_supported(identifier.whole) => damaged_key(path),
+        other => unsupported_key(path, &format!("a key for the algorithm {}", name(other))),
+    })
+}
+
+/// Whether this OID names a supported algorithm that has no parameters.
+fn is_supported(oid: &[u8]) -> bool {
+    Edwards::from_params(oid).is_some()
+        || Montgomery::from_params(oid).is_some()
+        || ml_dsa::Set::ALL.iter().any(|set| set.oid_der() == oid)
+        || ml_kem::Set::ALL.iter().any(|set| set.oid_der() == oid)
+        || slh_dsa::Set::ALL.iter().any(|set| set.oid_der() == oid)
+}
+
+fn curve(path: &Path, parameters: Option<&Element<'_>>, is_private: bool) -> Problem {
+    match parameters.map(|parameters| (parameters, oid(parameters))) {
+        Some((named, Some(_))) if Curve::from_params(named.whole).is_some() => damaged_key(path),
+        Some((_, Some(oid))) => unsupported_key(path, &format!("a key on the curve {}", name(oid))),
+        Some((Element { tag: SEQUENCE, .. }, _)) => {
+            let (what, options) = if is_private { ("key", "") } else { ("public key", "-pubin -pubout ") };
+            let file = quoted(path);
+            damaged(path, &format!("its {what} has its curve written out instead of named")).next(format!(
+                "`openssl pkey {options}-in {file} -ec_param_enc named_curve -out new.pem` names the curve."
+            ))
+        }
+        _ => damaged(path, "its EC key does not name its curve").next("export it again, as PKCS#8."),
+    }
+}
+
+/// An INTEGER without its leading zeros.
+fn digits<'a>(number: &Element<'a>) -> &'a [u8] {
+    &number.contents[number.contents.iter().take_while(|byte| **byte == 0).count()..]
+}
+
+/// An RSAPrivateKey with `otherPrimeInfos` (RFC 8017 §A.1.2).
+fn is_multi_prime(fields: &[Element<'_>]) -> bool {
+    fields.len() == 10 && fields[0].contents == [1]
+}
+
+/// The structures that consist of numbers alone.
+fn numbers(path: &Path, fields: &[Element<'_>]) -> Option<Problem> {
+    let lengths: Vec<_> = fields.iter().map(|field| digits(field).len()).collect();
+    Some(match lengths[..] {
+        _ if is_multi_prime(fields) => multi_prime(path),
+        [0, _, _, _, _, _, _, _, _] => damaged_key(path),
+        // OpenSSL's formats: version, p, q, g, y, x; and y, p, q, g.
+        [0, _, _, _, _, _] => other_forms::block(path, DSA),
+        [y, p, q, _] if q < y.min(p) && fields[3].tag == INTEGER && lengths[3] > q => {
+            other_forms::block(path, DSA)
+        }
+        [r, s] if r.max(s) <= MAX_SIGNATURE_NUMBER && s > 1 => no_key(path, "an ECDSA or DSA signature"),
+        // DSA has p, q, g. Diffie-Hellman has p, g, and then q or the length of private keys.
+        [_, q, g] if 1 < q && q < g => other_forms::block(path, DSA_PARAMETERS),
+        [_, 1] if digits(&fields[1])[0] % 2 == 1 => {
+            let what = "it is Diffie-Hellman parameters, or an RSA public key with a tiny exponent: DER does not say which";
+            damaged(path, what).next(format!(
+                "if it is a key, `openssl rsa -RSAPublicKey_in -inform DER -in {} -pubout -out new.pem` converts it.",
+                quoted(path)
+            ))
+        }
+        [p, ..] if p >= 32 && fields.len() <= 5 => other_forms::block(path, DH_PARAMETERS),
+        _ => return None,
+    })
+}
+
+/// A ContentInfo (RFC 5652 §3) from which no certificate was read.
+fn content_info(path: &Path, kind: ObjectIdentifier, content: Option<&Element<'_>>) -> Problem {
+    let fields = || Some(tags(&content?.children()?.first()?.children()?));
+    match kind {
+        rfc5911::ID_SIGNED_DATA => match fields() {
+            Some(fields) if fields.ends_with(&[ber::SET]) && !fields.contains(&CONTEXT_0) => {
+                damaged(path, "it is PKCS#7 (CMS) signed data without certificates")
+            }
+            _ => damaged(path, "its PKCS#7 (CMS) signed data is damaged"),
+        },
+        rfc5911::ID_ENVELOPED_DATA | rfc5911::ID_CT_AUTH_ENVELOPED_DATA => {
+            no_key(path, "an encrypted message (PKCS#7 or CMS enveloped data)")
+                .next("`openssl cms -decrypt` opens it with the recipient's key.")
+        }
+        other => no_key(path, &format!("a PKCS#7 or CMS message of the type {}", name(other))),
+    }
+}
+
+/// A signed structure, by the tags of the fields that are signed.
+fn signed(path: &Path, tags: &[u8]) -> Option<Problem> {
+    Some(match tags {
+        [CONTEXT_0, INTEGER, ..] | [INTEGER, SEQUENCE, SEQUENCE, SEQUENCE, SEQUENCE, SEQUENCE] => {
+            damaged(path, "its certificate is damaged")
+        }
+        [INTEGER, SEQUENCE, SEQUENCE] | [INTEGER, SEQUENCE, SEQUENCE, CONTEXT_0] => {
+            other_forms::block(path, REQUEST)
+        }
+        [INTEGER, SEQUENCE, SEQUENCE, UTC_TIME | GENERALIZED_TIME, ..]
+        | [SEQUENCE, SEQUENCE, UTC_TIME | GENERALIZED_TIME, ..] => other_forms::block(path, REVOCATIONS),
+        [INTEGER, SEQUENCE, _, SEQUENCE, INTEGER, ..] => {
+            damaged(path, "it is an attribute certificate, which has no public key")
+        }
+        [SEQUENCE, IA5_STRING] => no_key(path, "a certificate request of Netscape (SPKAC)"),
+        _ if tags.contains(&GENERALIZED_TIME) => no_key(path, "an OCSP response"),
+        _ => return None,
+    })
+}

@@ -1,0 +1,272 @@
+//! What the passwords of key files open: PBES2 (RFC 8018), the ciphers of old PKCS#12 files, and the MACs of all of
+//! them (RFC 7292, RFC 9579).
+
+use crate::read::{damaged, wrong_password};
+use pkcs5::pbes2::Kdf;
+use rc2::Rc2;
+use rc2::cipher::BlockCipherDecrypt;
+use std::path::Path;
+use strongroom_base::problem::Problem;
+use strongroom_crypto::der::{INTEGER, OCTET_STRING, OID, Reader};
+use strongroom_crypto::hash::{Context, Hmac};
+use strongroom_crypto::triple_des::{self, BlockCipher, Schedule};
+use strongroom_crypto::{Direction, Hash, Mode, Secret, derive};
+
+/// The most iterations of a password's derivation: a stranger's file chooses the number.
+const MOST_ITERATIONS: u32 = 10_000_000;
+
+/// pkcs-12PbeIds (RFC 7292 §C), without the last number.
+const PBE: &[u8] = &[0x06, 0x0a, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x0c, 0x01];
+const PBE_TRIPLE_DES: u8 = 3;
+const PBE_RC2_128: u8 = 5;
+const PBE_RC2_40: u8 = 6;
+/// id-PBMAC1 (RFC 9579).
+const PBMAC1: &[u8] = &[0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x05, 0x0e];
+/// digestAlgorithm (RFC 8018 §B.1), without the last number: 7 is HMAC with the first hash of `HASHES`.
+const HMAC: &[u8] = &[0x06, 0x08, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x02];
+const HASHES: [Hash; 7] =
+    [Hash::Sha1, Hash::Sha224, Hash::Sha256, Hash::Sha384, Hash::Sha512, Hash::Sha512_224, Hash::Sha512_256];
+
+/// Why a password opens nothing.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Fault {
+    Unsupported,
+    /// Deriving a key would take too long or too much memory.
+    Endless,
+    /// The password is another one, or the file was altered.
+    Password,
+}
+
+impl Fault {
+    /// The failure for this file. `unsupported`: the one for a way of encryption that is not read.
+    pub fn of(self, path: &Path, unsupported: impl FnOnce() -> Problem) -> Problem {
+        match self {
+            Fault::Unsupported => unsupported(),
+            Fault::Endless => damaged(path, "its password would have to be stretched without end"),
+            Fault::Password => wrong_password(path),
+        }
+    }
+}
+
+/// How something is encrypted: an AlgorithmIdentifier.
+pub enum Scheme<'a> {
+    Pbes2(Box<pkcs5::pbes2::Parameters>),
+    /// One of PKCS#12's own ciphers.
+    Old {
+        cipher: u8,
+        salt: &'a [u8],
+        iterations: u32,
+    },
+}
+
+impl<'a> Scheme<'a> {
+    pub fn read(der: &'a [u8]) -> Result<Scheme<'a>, Fault> {
+        let old = || {
+            let mut scheme = Reader::new(der).sequence()?;
+            let &[cipher] = scheme.take_whole(OID)?.strip_prefix(PBE)? else { return None };
+            let mut parameters = scheme.sequence()?;
+            let salt = parameters.take(OCTET_STRING)?;
+            Some(Scheme::Old { cipher, salt, iterations: number(&mut parameters)? })
+        };
+        let scheme = match pkcs5::EncryptionScheme::try_from(der) {
+            Ok(pkcs5::EncryptionScheme::Pbes2(parameters)) => Scheme::Pbes2(Box::new(parameters)),
+            _ => old().ok_or(Fault::Unsupported)?,
+        };
+        let is_affordable = match &scheme {
+            Scheme::Old { iterations, .. } => *iterations <= MOST_ITERATIONS,
+            Scheme::Pbes2(parameters) => match &parameters.kdf {
+                Kdf::Pbkdf2(kdf) => kdf.iteration_count <= MOST_ITERATIONS,
+                Kdf::Scrypt(kdf) => {
+                    let memory = u128::from(kdf.cost_parameter) * u128::from(kdf.block_size) * 128;
+                    memory <= 1 << 30 && kdf.parallelization <= 16
+                }
+                _ => true,
+            },
+        };
+        if is_affordable { Ok(scheme) } else { Err(Fault::Endless) }
+    }
+
+    pub fn open(&self, ciphertext: &[u8], password: &[u8]) -> Result<Secret, Fault> {
+        match self {
+            Scheme::Pbes2(parameters) => {
+                parameters.decrypt(password, ciphertext).map(Secret::from).map_err(|_| Fault::Password)
+            }
+            Scheme::Old { cipher, salt, iterations } => {
+                let derive =
+                    |purpose, length| derived(Hash::Sha1, purpose, password, salt, *iterations, length);
+                let iv = derive(Purpose::Iv, triple_des::BLOCK);
+                let mut plain = Secret::from(ciphertext);
+                match *cipher {
+                    PBE_TRIPLE_DES => {
+                        let key = Schedule::new(&derive(Purpose::Key, triple_des::KEY));
+                        key.and_then(|key| BlockCipher::new(Mode::Cbc, Direction::Decrypt, &key, &iv))
+                            .and_then(|mut cipher| cipher.update(ciphertext, &mut plain))
+                            .map_err(|_| Fault::Password)?;
+                    }
+                    PBE_RC2_128 => rc2_cbc(&derive(Purpose::Key, 16), &iv, &mut plain),
+                    PBE_RC2_40 => rc2_cbc(&derive(Purpose::Key, 5), &iv, &mut plain),
+                    _ => return Err(Fault::Unsupported),
+                }
+                unpadded(plain, triple_des::BLOCK).ok_or(Fault::Password)
+            }
+        }
+    }
+}
+
+fn rc2_cbc(key: &[u8], iv: &[u8], text: &mut [u8]) {
+    let cipher = Rc2::new_with_eff_key_len(key, 8 * key.len());
+    let mut before = iv.to_vec();
+    for block in text.as_chunks_mut::<8>().0 {
+        let encrypted = block.to_vec();
+        cipher.decrypt_block(block.into());
+        block.iter_mut().zip(&before).for_each(|(byte, before)| *byte ^= before);
+        before = encrypted;
+    }
+}
+
+/// The text without its padding (RFC 8018 §6.1.1).
+pub fn unpadded(mut text: Secret, block: usize) -> Option<Secret> {
+    let padding = usize::from(*text.last()?);
+    let length = text.len().checked_sub(padding)?;
+    let is_padding =
+        (1..=block).contains(&padding) && text[length..].iter().all(|byte| usize::from(*byte) == padding);
+    text.truncate(length);
+    (is_padding && (length + padding).is_multiple_of(block)).then_some(text)
+}
+
+/// A number that fits.
+fn number(reader: &mut Reader<'_>) -> Option<u32> {
+    let digits = reader.unsigned()?;
+    (digits.len() <= 4).then(|| digits.iter().fold(0, |number, digit| number << 8 | u32::from(*digit)))
+}
+
+/// What PKCS#12 derives from a password: its numbers in RFC 7292 §B.3.
+#[derive(Clone, Copy)]
+enum Purpose {
+    Key = 1,
+    Iv = 2,
+    Mac = 3,
+}
+
+/// PKCS#12's own derivation (RFC 7292 §B.2), for SHA-1 and SHA-2.
+fn derived(
+    hash: Hash,
+    purpose: Purpose,
+    password: &[u8],
+    salt: &[u8],
+    iterations: u32,
+    length: usize,
+) -> Secret {
+    // What the hash takes at a time.
+    let block = if matches!(hash, Hash::Sha1 | Hash::Sha224 | Hash::Sha256) { 64 } else { 128 };
+    let password = String::from_utf8_lossy(password);
+    let password: Vec<_> = password.encode_utf16().chain([0]).flat_map(u16::to_be_bytes).collect();
+    let password = Secret::from(password);
+    let filled = |bytes: &[u8]| {
+        Secret::from(
+            bytes.iter().copied().cycle().take(bytes.len().next_multiple_of(block)).collect::<Vec<_>>(),
+        )
+    };
+    let mut input = Secret::from([&filled(salt)[..], &filled(&password)].concat());
+    let (mut context, mut digest) = (Context::new(hash), Secret::zeroed(hash.length()));
+    let mut out = Secret::zeroed(length);
+    for part in out.chunks_mut(hash.length()) {
+        context.update(&vec![purpose as u8; block]);
+        context.update(&input);
+        context.finish(&mut digest);
+        for _ in 1..iterations {
+            context.update(&digest);
+            context.finish(&mut digest);
+        }
+        part.copy_from_slice(&digest[..part.len()]);
+        for block in input.chunks_mut(block) {
+            let mut carry = 1;
+            for (at, byte) in block.iter_mut().enumerate().rev() {
+                carry += u16::from(*byte) + u16::from(digest[at % digest.len()]);
+                *byte = carry as u8;
+                carry >>= 8;
+            }
+        }
+    }
+    out
+}
+
+/// Checks the MAC of a PKCS#12 file: the parts of its MacData.
+pub fn authenticate(mut mac: Reader<'_>, content: &[u8], password: &[u8]) -> Result<(), Fault> {
+    let mut read = || {
+        let mut info = mac.sequence()?;
+        let (algorithm, expected) = (info.sequence()?, info.take(OCTET_STRING)?);
+        let salt = mac.take(OCTET_STRING)?;
+        Some((algorithm, expected, salt, if mac.is_empty() { 1 } else { number(&mut mac)? }))
+    };
+    let (mut algorithm, expected, salt, iterations) = read().ok_or(Fault::Unsupported)?;
+    let name = algorithm.take_whole(OID).ok_or(Fault::Unsupported)?;
+    let (hash, key) = if name == PBMAC1 {
+        pbmac1(algorithm, password)?
+    } else {
+        let hash = HASHES.into_iter().find(|hash| hash.digest_info_prefix()[4..].starts_with(name));
+        let hash = hash.ok_or(Fault::Unsupported)?;
+        if iterations > MOST_ITERATIONS {
+            return Err(Fault::Endless);
+        }
+        (hash, derived(hash, Purpose::Mac, password, salt, iterations, hash.length()))
+    };
+    let (mut state, mut found) = (Hmac::new(hash, &key), Secret::zeroed(hash.length()));
+    state.update(content);
+    state.finish(&mut found);
+    if found == Secret::from(expected) { Ok(()) } else { Err(Fault::Password) }
+}
+
+/// The hash and the key of a PBMAC1 (RFC 9579 §4).
+fn pbmac1(mut algorithm: Reader<'_>, password: &[u8]) -> Result<(Hash, Secret), Fault> {
+    fn hmac(mut algorithm: Reader<'_>) -> Option<Hash> {
+        let &[number] = algorithm.take_whole(OID)?.strip_prefix(HMAC)? else { return None };
+        HASHES.get(usize::from(number).checked_sub(7)?).copied()
+    }
+    let mut read = || {
+        let mut parameters = algorithm.sequence()?;
+        let mut derivation = parameters.sequence()?;
+        derivation.take_whole(OID)?;
+        let mut derivation = derivation.sequence()?;
+        let (salt, iterations) = (derivation.take(OCTET_STRING)?, number(&mut derivation)?);
+        let length = if derivation.peek() == Some(INTEGER) { number(&mut derivation) } else { None };
+        let inner = if derivation.is_empty() { Hash::Sha1 } else { hmac(derivation.sequence()?)? };
+        let hash = hmac(parameters.sequence()?)?;
+        let length = length.map_or(hash.length(), |length| length as usize);
+        (length <= 1024).then_some((hash, inner, salt, iterations, length))
+    };
+    let (hash, inner, salt, iterations, length) = read().ok_or(Fault::Unsupported)?;
+    if iterations > MOST_ITERATIONS {
+        return Err(Fault::Endless);
+    }
+    let key = derive::pbkdf2(inner, password, salt, iterations, length).map_err(|_| Fault::Unsupported)?;
+    Ok((hash, key))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use strongroom_crypto::der::{SEQUENCE, element, integer};
+
+    /// A MacData with PBMAC1: HMAC-SHA-256, by a key of 32 bytes that PBKDF2 makes with HMAC-SHA-512. Python computed
+    /// the expected value.
+    #[test]
+    fn pbmac1_of_a_text() {
+        let hmac = |number| element(SEQUENCE, &[HMAC, &[number], &[5, 0]]);
+        let salt = element(OCTET_STRING, &[&[0, 1, 2, 3, 4, 5, 6, 7]]);
+        let pbkdf2 = [0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x05, 0x0c];
+        let derivation = element(SEQUENCE, &[&salt, &integer(&[3, 0xe8]), &integer(&[32]), &hmac(11)]);
+        let derivation = element(SEQUENCE, &[&pbkdf2, &derivation]);
+        let algorithm = element(SEQUENCE, &[PBMAC1, &element(SEQUENCE, &[&derivation, &hmac(9)])]);
+        let expected = strongroom_base::format::from_hex(
+            "bfe7ef3c59394fdbac67b7e19038b872ac8b54c7ca8a7f6563c0ba58fc3af782",
+        );
+        let info = element(SEQUENCE, &[&algorithm, &element(OCTET_STRING, &[&expected.unwrap()])]);
+        let mac = [info, element(OCTET_STRING, &[b"unused"]), integer(&[1])].concat();
+        assert_eq!(authenticate(Reader::new(&mac), b"content", b"secret"), Ok(()));
+        for (content, password) in [(b"CONTENT", b"secret"), (b"content", b"SECRET")] {
+            assert_eq!(authenticate(Reader::new(&mac), content, password), Err(Fault::Password));
+        }
+        assert_eq!(authenticate(Reader::new(&mac[..9]), b"content", b"secret"), Err(Fault::Unsupported));
+    }
+}

@@ -1,0 +1,188 @@
+//! JSON Web Keys: one, a list, or a set of them (RFC 7517, RFC 7518, RFC 8037).
+
+use crate::diagnosis::{multi_prime, unsupported_key};
+use crate::read::{IMPORTABLE, Item, Kind, damaged};
+use base64::Engine;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
+use cryptoki_sys::{CKK_AES, CKK_GENERIC_SECRET};
+use serde::Deserialize;
+use std::borrow::Cow;
+use std::path::Path;
+use strongroom_base::problem::Problem;
+use strongroom_crypto::der::element;
+use strongroom_crypto::pkcs8::{self, PrivateKey};
+use strongroom_crypto::{Curve, Edwards, Montgomery, RsaPublic, Secret, edwards, rsa};
+
+const PRINTABLE_STRING: u8 = 0x13;
+
+/// The members have the names of the standard. Secrets stay where they are in the file's text.
+#[derive(Deserialize)]
+struct Key<'a> {
+    kty: &'a str,
+    #[serde(borrow)]
+    kid: Option<Cow<'a, str>>,
+    alg: Option<&'a str>,
+    crv: Option<&'a str>,
+    n: Option<&'a str>,
+    e: Option<&'a str>,
+    x: Option<&'a str>,
+    y: Option<&'a str>,
+    d: Option<&'a str>,
+    k: Option<&'a str>,
+    oth: Option<serde::de::IgnoredAny>,
+    #[serde(borrow, default)]
+    x5c: Vec<Cow<'a, str>>,
+}
+
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum File<'a> {
+    Set {
+        #[serde(borrow)]
+        keys: Vec<Key<'a>>,
+    },
+    List(#[serde(borrow)] Vec<Key<'a>>),
+    One(#[serde(borrow)] Key<'a>),
+}
+
+/// The keys in a text, with the certificates that they bring; `None` if it is no JSON Web Key.
+pub fn items(path: &Path, text: &str) -> Option<Result<Vec<Item>, Problem>> {
+    let keys = match serde_json::from_str(text).ok()? {
+        File::Set { keys } | File::List(keys) => keys,
+        File::One(key) => vec![key],
+    };
+    let read = |key: &Key<'_>| {
+        if !["RSA", "EC", "OKP", "oct"].contains(&key.kty) {
+            let what = format!("it is a JSON Web Key of the type {:?}, which is not here", key.kty);
+            return Err(damaged(path, &what).next(IMPORTABLE));
+        }
+        if let Some(curve) = key.crv.filter(|curve| matches!(key.kty, "EC" | "OKP") && !is_supported(curve)) {
+            return Err(unsupported_key(path, &format!("a JSON Web Key on the curve {curve:?}")));
+        }
+        let certificates = key.x5c.iter().map(|text| STANDARD.decode(&**text).ok().map(Kind::Certificate));
+        let kinds: Option<Vec<_>> = std::iter::once(kind(key)).chain(certificates).collect();
+        let kinds = kinds.ok_or_else(|| match key.oth {
+            Some(_) => multi_prime(path),
+            None => damaged(path, "its JSON Web Key is damaged, or its parts do not belong together"),
+        })?;
+        let name = key.kid.as_ref().map(|name| name.to_string());
+        Ok(kinds.into_iter().map(move |kind| Item { kind, name: name.clone() }))
+    };
+    let items: Result<Vec<_>, _> = keys.iter().map(read).collect();
+    Some(items.map(|items| items.into_iter().flatten().collect()))
+}
+
+fn is_supported(curve: &str) -> bool {
+    let name = element(PRINTABLE_STRING, &[curve.as_bytes()]);
+    Curve::from_params(&name).is_some()
+        || Edwards::from_params(&name).is_some()
+        || Montgomery::from_params(&name).is_some()
+}
+
+fn decoded(text: &str) -> Option<Secret> {
+    URL_SAFE_NO_PAD.decode(text.trim_end_matches('=')).ok().map(Secret::from)
+}
+
+/// A number without leading zeros.
+fn number(text: &str) -> Option<Vec<u8>> {
+    Some(decoded(text)?.iter().copied().skip_while(|byte| *byte == 0).collect())
+}
+
+fn kind(key: &Key<'_>) -> Option<Kind> {
+    let private = match key.d {
+        Some(text) => Some(decoded(text)?),
+        None => None,
+    };
+    let curve = element(PRINTABLE_STRING, &[key.crv.unwrap_or_default().as_bytes()]);
+    match key.kty {
+        "RSA" => {
+            let public = RsaPublic { modulus: number(key.n?)?, public_exponent: number(key.e?)? };
+            Some(match private {
+                Some(exponent) => {
+                    Kind::Private(PrivateKey::Rsa(rsa::PrivateKey::complete(&public, &exponent).ok()?))
+                }
+                None => Kind::Public(pkcs8::rsa_public_info(&public)),
+            })
+        }
+        "EC" => {
+            let curve = Curve::from_params(&curve)?;
+            let mut point = vec![4];
+            for text in [key.x?, key.y?] {
+                let number = number(text)?;
+                point.resize(point.len() + curve.field_length().checked_sub(number.len())?, 0);
+                point.extend(number);
+            }
+            Some(match private {
+                Some(scalar) => Kind::Private(PrivateKey::Ec(curve, scalar, Some(point))),
+                None => Kind::Public(pkcs8::ec_public_info(curve, &point)),
+            })
+        }
+        "OKP" => {
+            let public = decoded(key.x?)?;
+            let (oid, private) = match (Edwards::from_params(&curve), Montgomery::from_params(&curve)) {
+                (Some(curve), _) => {
+                    let own = |seed: &Secret| Some(edwards::PrivateKey::new(curve, seed).ok()?.public());
+                    let fits = private.as_ref().is_none_or(|seed| own(seed).as_deref() == Some(&public[..]));
+                    (curve.oid_der(), fits.then_some(private.map(|seed| PrivateKey::Edwards(curve, seed)))?)
+                }
+                (None, Some(curve)) => {
+                    let own = |value: &Secret| curve.public(value).ok();
+                    let fits =
+                        private.as_ref().is_none_or(|value| own(value).as_deref() == Some(&public[..]));
+                    (
+                        curve.oid_der(),
+                        fits.then_some(private.map(|value| PrivateKey::Montgomery(curve, value)))?,
+                    )
+                }
+                (None, None) => return None,
+            };
+            Some(private.map_or_else(|| Kind::Public(pkcs8::public_info(&[oid], &public)), Kind::Private))
+        }
+        _ => {
+            // `A256GCM` and `A128KW`, but not `A128CBC-HS256`: that key is one half for a MAC.
+            let is_aes = key.alg.is_some_and(|name| name.starts_with('A') && !name.contains("-HS"));
+            Some(Kind::Secret(if is_aes { CKK_AES } else { CKK_GENERIC_SECRET }, decoded(key.k?)?))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn kinds(text: &str) -> Option<Result<Vec<Kind>, String>> {
+        let read = items(Path::new("key.json"), text)?;
+        Some(read.map(|items| items.into_iter().map(|item| item.kind).collect()).map_err(|_| text.to_owned()))
+    }
+
+    /// RFC 8037, appendix A.
+    const ED25519: &str = r#"{"kty":"OKP","crv":"Ed25519","d":"nWGxne_9WmC6hEr0kuwsxERJxWl7MmkZcDusAxyuf2A",
+        "x":"11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo"}"#;
+
+    #[test]
+    fn a_damaged_private_part_makes_no_public_key() {
+        assert!(matches!(&kinds(ED25519), Some(Ok(kinds)) if matches!(kinds[..], [Kind::Private(_)])));
+        for (from, to) in
+            [("nWGx", "nW x"), ("nWGx", "mWGx"), ("11qY", "12qY"), ("Ed25519", "Ed999"), ("9WmC6", "")]
+        {
+            assert!(matches!(kinds(&ED25519.replace(from, to)), Some(Err(_))), "{from} {to}");
+        }
+        assert!(kinds(&ED25519.replace("kty", "kind")).is_none());
+        assert!(kinds(&ED25519[..60]).is_none());
+    }
+
+    /// RFC 7517, appendix A.3, and a public key with a certificate chain of no certificate.
+    #[test]
+    fn a_set_has_all_kinds_of_keys() {
+        let set = format!(
+            r#"{{"keys":[{ED25519},{{"kty":"oct","alg":"A128KW","k":"GawgguFyGrWKav7AX4VKUg"}},
+               {{"kty":"oct","k":"AyM1SysPpbyDfgZld3umj1qzKObwVMkoqQ"}}]}}"#
+        );
+        let Some(Ok(kinds)) = kinds(&set) else { panic!("{set}") };
+        let [Kind::Private(_), Kind::Secret(CKK_AES, aes), Kind::Secret(CKK_GENERIC_SECRET, _)] = &kinds[..]
+        else {
+            panic!("{}", kinds.len())
+        };
+        assert_eq!(aes[..4], [0x19, 0xac, 0x20, 0x82]);
+    }
+}

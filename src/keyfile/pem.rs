@@ -1,0 +1,141 @@
+//! PEM (RFC 7468): reads the blocks of a file, forgiving what editors and copying do to it; writes blocks; and
+//! writes an Ed25519 public key (RFC 8410) in the form that `openssl pkey -pubin` reads.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD_NO_PAD;
+use pem::{EncodeConfig, LineEnding, Pem};
+use std::path::Path;
+use strongroom_base::problem::Problem;
+use strongroom_crypto::pkcs8::{self, PublicKey};
+use strongroom_crypto::{Edwards, Secret};
+use strongroom_model::config;
+
+pub const BEGIN: &str = "-----BEGIN ";
+pub const END: &str = "-----END ";
+const DASHES: &str = "-----";
+
+/// The text of a file, if there is PEM in it. Spaces around its lines are removed, and what marks a quotation in a mail:
+/// copying from a terminal, a YAML file or a mail adds them. The `\n` of a JSON file becomes a new line.
+pub fn text(bytes: &[u8]) -> Option<Secret> {
+    let text = config::text(bytes).unwrap_or_else(|_| String::from_utf8_lossy(bytes).into_owned());
+    let text = if text.contains(BEGIN) { text } else { unpacked(&text)? };
+    let text = if text.contains("-----\\n") { text.replace("\\r", "").replace("\\n", "\n") } else { text };
+    let text = text.replace("\r\n", "\n").replace('\r', "\n");
+    let (mut lines, mut is_header) = (String::with_capacity(text.len()), false);
+    for line in text.lines().map(|line| line.trim_start_matches([' ', '\t', '>']).trim_end()) {
+        if line.is_empty() {
+            continue;
+        }
+        // Exactly one empty line separates a block's headers from its data, however many the file has.
+        if is_header && !line.contains(':') {
+            lines.push('\n');
+        }
+        lines += line;
+        lines.push('\n');
+        is_header = line.contains(':') && !line.contains(BEGIN);
+    }
+    Some(Secret::from(lines.into_bytes()))
+}
+
+/// The PEM that stands in a text as base64, as in a Kubernetes secret or a kubeconfig.
+fn unpacked(text: &str) -> Option<String> {
+    let is_digit = |c: char| c.is_ascii_alphanumeric() || matches!(c, '+' | '/');
+    let mut joined = String::with_capacity(text.len() + 1);
+    for line in text.lines().map(str::trim) {
+        // A line of nothing else goes on with the one before.
+        if !line.trim_end_matches('=').chars().all(is_digit) {
+            joined.push('\n');
+        }
+        joined += line;
+    }
+    let begin = STANDARD_NO_PAD.encode(&BEGIN[..9]);
+    let long = joined.split(|c| !is_digit(c)).filter(|digits| digits.len() > BEGIN.len());
+    let texts = long.filter_map(|digits| match STANDARD_NO_PAD.decode(digits) {
+        Ok(bytes) => Some(String::from_utf8_lossy(&bytes).into_owned()),
+        // Cut: a block without an end says so.
+        Err(_) => digits.starts_with(&begin).then(|| format!("{BEGIN}?")),
+    });
+    let found: Vec<_> = texts.filter(|text| text.contains(BEGIN)).collect();
+    (!found.is_empty()).then(|| found.join("\n"))
+}
+
+/// All blocks of a file; `None` if one is damaged or cut, or if there is none.
+pub fn blocks(bytes: &[u8]) -> Option<Vec<Pem>> {
+    let text = text(bytes)?;
+    let begun = text.windows(BEGIN.len()).filter(|window| *window == BEGIN.as_bytes()).count();
+    let is_whole = !ends_within_begin(std::str::from_utf8(&text).ok()?);
+    pem::parse_many(&text[..]).ok().filter(|blocks| is_whole && blocks.len() == begun)
+}
+
+/// Whether a block of this text lacks its END line, or a part of that line.
+pub fn is_truncated(text: &str) -> bool {
+    let has_end = |block: &str| block.split_once(END).is_some_and(|(_, label)| label.contains(DASHES));
+    ends_within_begin(text) || !text.split(BEGIN).skip(1).all(has_end)
+}
+
+/// Dashes alone do not count: they also end a mail or a YAML document.
+fn ends_within_begin(text: &str) -> bool {
+    text.lines().last().is_some_and(|line| line.len() > DASHES.len() && BEGIN.starts_with(line))
+}
+
+pub fn encode(tag: &str, der: Vec<u8>) -> String {
+    pem::encode_config(&Pem::new(tag, der), EncodeConfig::new().set_line_ending(LineEnding::LF))
+}
+
+/// The DER in a file, which may be PEM with a block whose tag ends in this word.
+pub fn der_of(path: &Path, tag: &str) -> Result<Vec<u8>, Problem> {
+    let bytes = std::fs::read(path).map_err(|error| {
+        Problem::new(format!("{}: {error}.", path.display())).next("name a file you can read.")
+    })?;
+    let blocks = blocks(&bytes).unwrap_or_default();
+    let found = blocks.iter().find(|block| block.tag().ends_with(tag));
+    Ok(found.map_or(bytes, |block| block.contents().to_vec()))
+}
+
+pub fn write(key: &[u8; 32]) -> String {
+    encode("PUBLIC KEY", pkcs8::ed25519_public_info(key))
+}
+
+pub fn read(path: &Path) -> Result<[u8; 32], Problem> {
+    let bytes = std::fs::read(path).map_err(|e| Problem::new(format!("{}: {e}.", path.display())))?;
+    let blocks = blocks(&bytes).unwrap_or_default();
+    let found = blocks.iter().find(|block| block.tag() == "PUBLIC KEY");
+    let key = match found.and_then(|block| pkcs8::decode_public(block.contents())) {
+        Some(PublicKey::Edwards(Edwards::Ed25519, key)) => key.try_into().ok(),
+        _ => None,
+    };
+    key.ok_or_else(|| {
+        Problem::new(format!("{}: not an Ed25519 public key as PEM.", path.display()))
+            .next("`strongroom audit key` writes one.")
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use base64::engine::general_purpose::STANDARD;
+
+    #[test]
+    fn pem_is_found_in_base64() {
+        let (first, second) = (encode("FIRST", vec![1; 100]), encode("SECOND", vec![2; 99]));
+        let [one, other] = [&first, &second].map(|pem| STANDARD.encode(pem));
+        let lines = one.as_bytes().chunks(76).map(|line| String::from_utf8_lossy(line)).collect::<Vec<_>>();
+        let texts = [
+            format!("kind: Secret\ndata:\n  tls.crt: {one}\n  tls.key: {other}\ntype: kubernetes.io/tls\n"),
+            format!("{{\"data\":{{\"tls.crt\":\"{one}\",\"tls.key\":\"{other}\"}}}}"),
+            format!("{one}\n{other}"),
+            format!("a: |\r\n  {}\r\nb: {other}", lines.join("\r\n  ")),
+            format!("> > {}", (first + &second).replace('\n', "\n> > ")),
+        ];
+        for text in texts {
+            let blocks = blocks(text.as_bytes()).unwrap_or_default();
+            let tags: Vec<_> = blocks.iter().map(Pem::tag).collect();
+            assert_eq!(tags, ["FIRST", "SECOND"], "{text}");
+            assert_eq!(blocks[1].contents(), [2; 99], "{text}");
+        }
+        assert!(text(STANDARD.encode([7; 99]).as_bytes()).is_none());
+        for end in 16..one.len() - 8 {
+            assert!(blocks(format!("a: {one}\nb: {}", &one[..end]).as_bytes()).is_none(), "{end}");
+        }
+    }
+}

@@ -1,0 +1,242 @@
+//! PKCS#12 (RFC 7292): safes of keys and certificates, with a MAC over all of them. `encryption` has what the password
+//! opens.
+
+use crate::encryption::{Fault, Scheme, authenticate};
+use crate::read::{self, Item, Kind, damaged};
+use crate::sound::{material, public_info, public_key};
+use crate::{ber, diagnosis};
+use cryptoki_sys::CKK_AES;
+use std::path::Path;
+use strongroom_base::path::quoted;
+use strongroom_base::problem::Problem;
+use strongroom_crypto::der::{INTEGER, OCTET_STRING, OID, Reader, SEQUENCE};
+use strongroom_crypto::{Secret, pkcs8};
+
+/// An element [0]: the content that an identifier before it names.
+pub const CONTENT: u8 = 0xa0;
+const SET: u8 = 0x31;
+const BMP_STRING: u8 = 0x1e;
+
+/// id-data and id-encryptedData (RFC 5652).
+const DATA: &[u8] = &[0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x07, 0x01];
+const ENCRYPTED_DATA: &[u8] = &[0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x07, 0x06];
+/// bagtypes (RFC 7292 §D), without the last number.
+const BAG: &[u8] = &[0x06, 0x0b, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x0c, 0x0a, 0x01];
+const KEY: &[u8] = &[1];
+const ENCRYPTED_KEY: &[u8] = &[2];
+const CERTIFICATE: &[u8] = &[3];
+const SECRET: &[u8] = &[5];
+/// x509Certificate.
+const X509: &[u8] = &[0x06, 0x0a, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x09, 0x16, 0x01];
+/// friendlyName and localKeyId (RFC 2985).
+const NAME: &[u8] = &[0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x09, 0x14];
+const KEY_ID: &[u8] = &[0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x09, 0x15];
+/// AES, whatever its mode (CSOR): 2.16.840.1.101.3.4.1.
+const AES: &[u8] = &[0x60, 0x86, 0x48, 0x01, 0x65, 0x03, 0x04, 0x01];
+
+/// Whether the DER looks like a PKCS#12 file (PFX), with or without a MAC.
+pub fn is_one(der: &[u8]) -> bool {
+    let version = || Reader::new(der).sequence()?.take(INTEGER);
+    version() == Some(&[3])
+}
+
+/// Why a file is not read.
+enum Refused {
+    Damaged,
+    Protected(Fault),
+}
+
+impl From<Fault> for Refused {
+    fn from(fault: Fault) -> Refused {
+        Refused::Protected(fault)
+    }
+}
+
+fn there<T>(part: Option<T>) -> Result<T, Refused> {
+    part.ok_or(Refused::Damaged)
+}
+
+/// One thing in a safe.
+struct Bag {
+    kind: Vec<u8>,
+    /// A PrivateKeyInfo or a certificate.
+    value: Secret,
+    name: Option<String>,
+    /// What a key and its certificate have in common.
+    key_id: Option<Vec<u8>>,
+}
+
+/// The advice to convert the file into one that can be read. The output has another name: `openssl` would otherwise
+/// overwrite what it still reads.
+fn anew(path: &Path) -> String {
+    let command = "openssl pkcs12 -provider legacy -provider default -nodes -in";
+    format!("`{command} {} -out new.pem` takes out what is in it; import that, and delete it.", quoted(path))
+}
+
+/// The content that the MAC is for, and the MAC.
+fn parts<'a>(der: &'a [u8]) -> Option<(&'a [u8], Option<Reader<'a>>)> {
+    let mut file = Reader::new(der);
+    let mut whole = file.sequence()?;
+    whole.take(INTEGER)?;
+    let mut safes = whole.sequence()?;
+    (file.is_empty() && safes.take_whole(OID)? == DATA).then_some(())?;
+    let content = Reader::new(safes.take(CONTENT)?).take(OCTET_STRING)?;
+    Some((content, if whole.is_empty() { None } else { Some(whole.sequence()?) }))
+}
+
+/// Whether the file is protected by a signature in place of a MAC (RFC 7292 §3.1).
+fn is_signed(der: &[u8]) -> Option<bool> {
+    let mut whole = Reader::new(der).sequence()?;
+    whole.take(INTEGER)?;
+    Some(whole.sequence()?.take(OID)? == const_oid::db::rfc5911::ID_SIGNED_DATA.as_bytes())
+}
+
+/// The bags in a safe: a ContentInfo, encrypted or not.
+fn safe(mut info: Reader<'_>, password: &[u8]) -> Result<Vec<Bag>, Refused> {
+    let kind = there(info.take_whole(OID))?;
+    let mut content = Reader::new(there(info.take(CONTENT))?);
+    let bags = match kind {
+        DATA => Secret::from(there(content.take(OCTET_STRING))?),
+        ENCRYPTED_DATA => {
+            let mut parts = || {
+                let mut data = content.sequence()?;
+                data.unsigned()?;
+                let mut info = data.sequence()?;
+                info.take_whole(OID)?;
+                Some((info.take_whole(SEQUENCE)?, ber::pieces(info)?))
+            };
+            let (scheme, ciphertext) = there(parts())?;
+            Scheme::read(scheme)?.open(&ciphertext, password)?
+        }
+        // Encrypted for a public key.
+        _ => return Err(Fault::Unsupported.into()),
+    };
+    let bags = ber::to_der(&bags);
+    let (mut bags, mut opened) = (there(Reader::new(&bags).sequence())?, Vec::new());
+    while !bags.is_empty() {
+        opened.push(bag(there(bags.sequence())?, password)?);
+    }
+    Ok(opened)
+}
+
+fn bag(mut bag: Reader<'_>, password: &[u8]) -> Result<Bag, Refused> {
+    let kind = there(bag.take_whole(OID))?.strip_prefix(BAG).unwrap_or_default();
+    let value = there(bag.take(CONTENT))?;
+    let encrypted = |value| -> Result<_, Refused> {
+        let (scheme, ciphertext) = there(read::encrypted_parts(value))?;
+        Ok(Scheme::read(scheme)?.open(ciphertext, password)?)
+    };
+    // A certificate or a secret key stands in an OCTET STRING after the identifier of its form.
+    let inner = |form: Option<&[u8]>| {
+        let mut inner = Reader::new(value).sequence()?;
+        let name = inner.take_whole(OID)?;
+        form.is_none_or(|form| form == name).then_some(())?;
+        Reader::new(inner.take(CONTENT)?).take(OCTET_STRING)
+    };
+    let value = match kind {
+        ENCRYPTED_KEY => encrypted(value)?,
+        CERTIFICATE => Secret::from(there(inner(Some(X509)))?),
+        SECRET => encrypted(there(inner(None))?)?,
+        _ => Secret::from(value),
+    };
+    let (mut name, mut key_id) = (None, None);
+    let mut attributes = Reader::new(if bag.is_empty() { &[] } else { there(bag.take(SET))? });
+    while !attributes.is_empty() {
+        let mut attribute = there(attributes.sequence())?;
+        let kind = there(attribute.take_whole(OID))?;
+        let mut values = Reader::new(there(attribute.take(SET))?);
+        match kind {
+            NAME => name = values.take(BMP_STRING).map(text),
+            KEY_ID => key_id = values.take(OCTET_STRING).map(<[u8]>::to_vec),
+            _ => {}
+        }
+    }
+    Ok(Bag { kind: kind.to_vec(), value, name, key_id })
+}
+
+/// The text of a BMPString: UTF-16 in many a file.
+fn text(bytes: &[u8]) -> String {
+    let units: Vec<_> = bytes.as_chunks().0.iter().copied().map(u16::from_be_bytes).collect();
+    String::from_utf16_lossy(&units).trim_end_matches('\0').to_owned()
+}
+
+fn bags(path: &Path, der: &[u8], password: &[u8]) -> Result<Vec<Bag>, Problem> {
+    let refused = |refused| {
+        match refused {
+        Refused::Damaged => damaged(path, "its PKCS#12 structure is damaged").next(anew(path)),
+        Refused::Protected(fault) => fault.of(path, || {
+            damaged(path, "it is protected in a way that is not supported")
+                .because("supported: PBES2 (AES, triple DES), and PKCS#12's own triple DES and RC2; MACs by SHA-1 or SHA-2")
+                .next(anew(path))
+        }),
+    }
+    };
+    let (content, mac) = parts(der).ok_or_else(|| match is_signed(der) {
+        Some(true) => refused(Fault::Unsupported.into()),
+        _ => refused(Refused::Damaged),
+    })?;
+    // Without a MAC anybody could have changed the file, so nothing in it is used.
+    let mac = mac.ok_or_else(|| damaged(path, "it has no MAC").next(anew(path)))?;
+    let read = || -> Result<_, Refused> {
+        authenticate(mac, content, password)?;
+        let content = ber::to_der(content);
+        let (mut safes, mut found) = (there(Reader::new(&content).sequence())?, Vec::new());
+        while !safes.is_empty() {
+            found.extend(safe(there(safes.sequence())?, password)?);
+        }
+        Ok(found)
+    };
+    read().map_err(refused)
+}
+
+/// A secret key: a PrivateKeyInfo, as Java writes it.
+fn secret(path: &Path, info: &[u8]) -> Result<Kind, Problem> {
+    let read = || {
+        let mut info = Reader::new(info).sequence()?;
+        info.unsigned()?;
+        let algorithm = info.sequence()?.take(OID)?;
+        Some((algorithm, info.take(OCTET_STRING)?))
+    };
+    match read() {
+        Some((algorithm, key)) if algorithm.starts_with(AES) => Ok(Kind::Secret(CKK_AES, Secret::from(key))),
+        _ => Err(damaged(path, "it holds a secret key that is no AES key")),
+    }
+}
+
+/// Checks that the certificate which the file assigns to a key has the same public key.
+fn belongs(path: &Path, key: &Bag, bags: &[Bag]) -> Result<(), Problem> {
+    // `read::private` refuses a key that cannot be read, and `material` an invalid one.
+    let (Some(id), Ok(private)) = (&key.key_id, pkcs8::decode(&key.value)) else { return Ok(()) };
+    let info =
+        public_info(&material(&private).map_err(|failure| failure.about(&path.display().to_string()))?);
+    for bag in bags.iter().filter(|bag| bag.kind == CERTIFICATE && bag.key_id.as_ref() == Some(id)) {
+        let certificate = x509_parser::parse_x509_certificate(&bag.value);
+        let named =
+            certificate.ok().and_then(|(_, certificate)| public_key(certificate.public_key().raw).ok());
+        if named.is_none_or(|named| named.info != info) {
+            return Err(damaged(path, "the certificate that it names for its key is of another key"));
+        }
+    }
+    Ok(())
+}
+
+pub fn items(path: &Path, file: &[u8], password: &Secret) -> Result<Vec<Item>, Problem> {
+    let bags = bags(path, &ber::to_der(file), password)?;
+    let mut items = Vec::new();
+    for bag in &bags {
+        let kind = match &bag.kind[..] {
+            KEY | ENCRYPTED_KEY => {
+                belongs(path, bag, &bags)?;
+                read::private(&bag.value).ok_or_else(|| diagnosis::explain(path, &bag.value, Some("key")))?
+            }
+            CERTIFICATE => Kind::Certificate(bag.value.to_vec()),
+            SECRET => secret(path, &bag.value)?,
+            _ => continue,
+        };
+        items.push(Item { kind, name: bag.name.clone() });
+    }
+    match items.is_empty() {
+        true => Err(damaged(path, "there is no key and no certificate in it")),
+        false => Ok(items),
+    }
+}

@@ -1,0 +1,168 @@
+//! Checks whether a key is sound: its parts belong together, its point is on its curve. Whether a weak RSA key
+//! may be imported is for the token to decide (`weak_rsa_keys`). Also derives the key identifier, the search term and a name from the public half.
+
+use crate::names::{curve_name, ml_dsa_name, ml_kem_name, slh_dsa_name};
+use crate::read::PSS_OID;
+use cryptoki_sys::*;
+use strongroom_base::problem::Problem;
+use strongroom_crypto::der::{OCTET_STRING, OID, Reader, element};
+use strongroom_crypto::pkcs8::{self, PrivateKey, PublicKey};
+use strongroom_crypto::{Edwards, Hash, Montgomery, RsaPublic, ec, edwards, ml_dsa, ml_kem, slh_dsa};
+use strongroom_model::mechanism::{self, Material, import};
+use strongroom_model::object::{Assignment, Value};
+
+/// A public key that was checked.
+pub struct Half {
+    pub key_type: u64,
+    pub parts: Vec<Assignment>,
+    /// The attribute by which both halves are found in the token.
+    pub term: Assignment,
+    pub info: Vec<u8>,
+    /// SHA-1 of the key's own bytes (RFC 5280 §4.2.1.2).
+    pub id: Vec<u8>,
+    pub said: String,
+}
+
+fn unsound(what: impl Into<String>) -> Problem {
+    Problem::new(what).next("only sound keys are imported; ask the one who made it.")
+}
+
+/// Why the token cannot use an RSA key, whatever its configuration; `None` if it can.
+fn invalid(bits: u64, exponent: &[u8]) -> Option<String> {
+    match exponent.last() {
+        _ if !(1024..=8192).contains(&bits) => {
+            Some(format!("RSA keys have 1024 to 8192 bits, and this one has {bits}."))
+        }
+        Some(last) if last & 1 == 1 && exponent != [1] => None,
+        _ => Some("Its public exponent is 1 or even, and so of no RSA key.".into()),
+    }
+}
+
+fn bits(number: &[u8]) -> u64 {
+    number.len() as u64 * 8 - number.first().map_or(0, |first| u64::from(first.leading_zeros()))
+}
+
+/// The key in a SubjectPublicKeyInfo for RSA-PSS (RFC 4055 §1.2), with or without parameters.
+pub fn pss_public(info: &[u8]) -> Option<RsaPublic> {
+    let mut whole = Reader::new(info);
+    let algorithm = whole.sequence()?.sequence()?.take_whole(OID)?;
+    pkcs8::decode_pkcs1_public(pkcs8::public_bits(info)?).filter(|_| algorithm == PSS_OID && whole.is_empty())
+}
+
+/// As [`public_key`], for a key that is to be certified: its RSA exponent must not be weak (FIPS 186-5 §A.1.1).
+pub fn half(info: &[u8]) -> Result<Half, Problem> {
+    let half = public_key(info)?;
+    match pkcs8::decode_public(&half.info) {
+        Some(PublicKey::Rsa(rsa)) if bits(&rsa.public_exponent) < 17 => {
+            Err(Problem::new("Its public exponent is weak: less than 65537.").next("ask for a new key."))
+        }
+        _ => Ok(half),
+    }
+}
+
+/// Reads and checks the public key in a SubjectPublicKeyInfo.
+pub fn public_key(info: &[u8]) -> Result<Half, Problem> {
+    let unknown = || unsound("Its public key is invalid, or its algorithm or curve is not supported.");
+    let key = pkcs8::decode_public(info).or_else(|| pss_public(info).map(PublicKey::Rsa));
+    let bytes = |kind, bytes: &[u8]| (kind, Value::Bytes(bytes.to_vec()));
+    let off = |_| unsound("The point of its public key is not on the curve.");
+    let (key_type, parts, term, info, said) = match key.ok_or_else(unknown)? {
+        PublicKey::Rsa(rsa) => {
+            let size = bits(&rsa.modulus);
+            if let Some(reason) = invalid(size, &rsa.public_exponent) {
+                return Err(unsound(reason));
+            }
+            let term = bytes(CKA_MODULUS, &rsa.modulus);
+            let parts = vec![term.clone(), bytes(CKA_PUBLIC_EXPONENT, &rsa.public_exponent)];
+            (CKK_RSA, parts, term, pkcs8::rsa_public_info(&rsa), format!("RSA-{size}"))
+        }
+        PublicKey::Ec(curve, point) => {
+            let point = ec::PublicKey::new(curve, &point).map_err(off)?.point();
+            let term = bytes(CKA_EC_POINT, &element(OCTET_STRING, &[&point]));
+            let parts = vec![bytes(CKA_EC_PARAMS, curve.oid_der()), term.clone()];
+            (CKK_EC, parts, term, pkcs8::ec_public_info(curve, &point), curve_name(curve).into())
+        }
+        PublicKey::Edwards(curve, point) => {
+            edwards::PublicKey::new(curve, &point).map_err(off)?;
+            let term = bytes(CKA_EC_POINT, &element(OCTET_STRING, &[&point]));
+            let parts = vec![bytes(CKA_EC_PARAMS, curve.oid_der()), term.clone()];
+            let said = if curve == Edwards::Ed25519 { "Ed25519" } else { "Ed448" };
+            (CKK_EC_EDWARDS, parts, term, pkcs8::public_info(&[curve.oid_der()], &point), said.into())
+        }
+        PublicKey::Montgomery(curve, point) => {
+            let term = bytes(CKA_EC_POINT, &element(OCTET_STRING, &[&point]));
+            let parts = vec![bytes(CKA_EC_PARAMS, curve.oid_der()), term.clone()];
+            let said = if curve == Montgomery::X25519 { "X25519" } else { "X448" };
+            (CKK_EC_MONTGOMERY, parts, term, pkcs8::public_info(&[curve.oid_der()], &point), said.into())
+        }
+        PublicKey::Dh(group, value) => {
+            group.check(&value).map_err(|_| unsound("Its public value is not in its group."))?;
+            let info = pkcs8::dh_public_info(&group, &value);
+            let parts =
+                vec![bytes(CKA_PRIME, group.prime()), bytes(CKA_BASE, &[2]), bytes(CKA_VALUE, &value)];
+            let said = format!("DH-{}", 8 * group.length());
+            (CKK_DH, parts, bytes(CKA_PUBLIC_KEY_INFO, &info), info, said)
+        }
+        PublicKey::MlDsa(set, public) => {
+            ml_dsa::PublicKey::new(set, &public).map_err(|_| unknown())?;
+            let info = pkcs8::public_info(&[set.oid_der()], &public);
+            let parts = vec![
+                (CKA_PARAMETER_SET, Value::Ulong(mechanism::ml_dsa::number(set))),
+                bytes(CKA_VALUE, &public),
+            ];
+            (CKK_ML_DSA, parts, bytes(CKA_PUBLIC_KEY_INFO, &info), info, ml_dsa_name(set).into())
+        }
+        PublicKey::SlhDsa(set, public) => {
+            slh_dsa::PublicKey::new(set, &public).map_err(|_| unknown())?;
+            let info = pkcs8::public_info(&[&set.oid_der()], &public);
+            let parts = vec![
+                (CKA_PARAMETER_SET, Value::Ulong(mechanism::slh_dsa::number(set))),
+                bytes(CKA_VALUE, &public),
+            ];
+            let said = format!("SLH-DSA-{}", slh_dsa_name(set).to_uppercase());
+            (CKK_SLH_DSA, parts, bytes(CKA_PUBLIC_KEY_INFO, &info), info, said)
+        }
+        PublicKey::MlKem(set, public) => {
+            ml_kem::PublicKey::new(set, &public).map_err(|_| unknown())?;
+            let info = pkcs8::public_info(&[set.oid_der()], &public);
+            let parts = vec![
+                (CKA_PARAMETER_SET, Value::Ulong(mechanism::ml_kem::number(set))),
+                bytes(CKA_VALUE, &public),
+            ];
+            (CKK_ML_KEM, parts, bytes(CKA_PUBLIC_KEY_INFO, &info), info, ml_kem_name(set).into())
+        }
+    };
+    let id = Hash::Sha1.digest(pkcs8::public_bits(&info).unwrap_or_default()).to_vec();
+    Ok(Half { key_type, parts, term, info, id, said })
+}
+
+fn key_type(key: &PrivateKey) -> u64 {
+    match key {
+        PrivateKey::Rsa(_) => CKK_RSA,
+        PrivateKey::Ec(..) => CKK_EC,
+        PrivateKey::Edwards(..) => CKK_EC_EDWARDS,
+        PrivateKey::Montgomery(..) => CKK_EC_MONTGOMERY,
+        PrivateKey::Dh(..) => CKK_DH,
+        PrivateKey::MlDsa(..) => CKK_ML_DSA,
+        PrivateKey::SlhDsa(..) => CKK_SLH_DSA,
+        PrivateKey::MlKem(..) => CKK_ML_KEM,
+    }
+}
+
+/// The attributes of a private key, after its parts were checked against each other.
+pub fn material(key: &PrivateKey) -> Result<Material, Problem> {
+    if let PrivateKey::Rsa(parts) = key
+        && let Some(reason) = invalid(bits(&parts.public.modulus), &parts.public.public_exponent)
+    {
+        return Err(unsound(reason));
+    }
+    import::from_bytes(CKO_PRIVATE_KEY, key_type(key), &pkcs8::encode(key)?).map_err(|_| {
+        unsound("Its parts do not belong together: a public key, prime or exponent is another key's.")
+    })
+}
+
+/// The SubjectPublicKeyInfo among a private key's attributes.
+pub fn public_info(material: &Material) -> Vec<u8> {
+    let info = material.iter().find(|(kind, _)| *kind == CKA_PUBLIC_KEY_INFO);
+    info.and_then(|(_, value)| value.bytes()).unwrap_or_default().to_vec()
+}

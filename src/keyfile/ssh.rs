@@ -1,0 +1,206 @@
+//! Keys of OpenSSH and PuTTY, read by the crate ssh-key.
+
+use crate::diagnosis::{truncated, unsupported_key};
+use crate::read::{Kind, Passwords, damaged, wrong_password};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use ssh_key::private::KeypairData;
+use ssh_key::public::KeyData;
+use ssh_key::{EcdsaCurve, Mpint};
+use std::path::Path;
+use strongroom_base::problem::Problem;
+use strongroom_crypto::pkcs8::{self, PrivateKey};
+use strongroom_crypto::{Curve, Edwards, RsaPublic, Secret, rsa};
+
+/// The key in a block `BEGIN OPENSSH PRIVATE KEY`.
+pub fn private(path: &Path, bytes: &[u8], passwords: &mut Passwords<'_>) -> Result<Kind, Problem> {
+    let key = ssh_key::PrivateKey::from_bytes(bytes).map_err(|_| unreadable_private(path, bytes))?;
+    let key = match key.is_encrypted() {
+        true => key.decrypt(&passwords.of(path)?[..]).map_err(|_| wrong_password(path))?,
+        false => key,
+    };
+    pair(path, key.key_data())
+}
+
+/// Takes a string with its length from the beginning of `rest` (RFC 4251 §5). `None` if it is incomplete.
+fn take_string<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let (length, after) = rest.split_first_chunk()?;
+    let (string, after) = after.split_at_checked(u32::from_be_bytes(*length) as usize)?;
+    *rest = after;
+    Some(string)
+}
+
+/// Explains why a private key in OpenSSH's format (PROTOCOL.key) could not be parsed.
+fn unreadable_private(path: &Path, bytes: &[u8]) -> Problem {
+    let broken = || damaged(path, "its OpenSSH key is damaged");
+    let Some(mut rest) = bytes.strip_prefix(b"openssh-key-v1\0") else { return broken() };
+    let mut names = || {
+        let (cipher, _kdf, _options) =
+            (take_string(&mut rest)?, take_string(&mut rest)?, take_string(&mut rest)?);
+        // The number of keys is always 1.
+        rest = rest.get(4..)?;
+        let (mut public, _private) = (take_string(&mut rest)?, take_string(&mut rest)?);
+        Some([cipher, take_string(&mut public)?].map(String::from_utf8_lossy))
+    };
+    match names() {
+        None => truncated(path, "its OpenSSH key is incomplete"),
+        Some([_, algorithm]) if !is_supported(&algorithm) => other_kind(path, &algorithm),
+        Some([cipher, _]) if cipher.parse::<ssh_key::Cipher>().is_err() => {
+            damaged(path, &format!("it is encrypted with {cipher}, which is not supported"))
+                .next("`ssh-keygen -p -Z aes256-ctr -f FILE` encrypts it anew.")
+        }
+        Some(_) => broken(),
+    }
+}
+
+/// Explains why a line with a public key could not be parsed.
+fn unreadable_public(path: &Path, line: &str) -> Problem {
+    let mut words = line.split_whitespace();
+    let (algorithm, text) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
+    if !text.is_empty() && !is_supported(algorithm) {
+        return other_kind(path, algorithm);
+    }
+    let strings = if algorithm == "ssh-ed25519" { 2 } else { 3 };
+    let is_incomplete = |bytes: Vec<u8>| {
+        let mut rest = &bytes[..];
+        (0..strings).any(|_| take_string(&mut rest).is_none())
+    };
+    match !text.len().is_multiple_of(4) || STANDARD.decode(text).is_ok_and(is_incomplete) {
+        true => truncated(path, "the line with its SSH key is incomplete"),
+        false => damaged(path, "its key is damaged"),
+    }
+}
+
+fn is_supported(algorithm: &str) -> bool {
+    let curve = algorithm.strip_prefix("ecdsa-sha2-nistp");
+    matches!(algorithm, "ssh-rsa" | "ssh-ed25519") || matches!(curve, Some("256" | "384" | "521"))
+}
+
+/// The key in a file of PuTTY (`.ppk`).
+pub fn putty(path: &Path, text: &str, passwords: &mut Passwords<'_>) -> Result<Kind, Problem> {
+    // The last line has a MAC in hex: SHA-256 in version 3, and SHA-1 before.
+    let mac_length = if text.starts_with("PuTTY-User-Key-File-3") { 64 } else { 40 };
+    let mac = ["Private-MAC:", "Private-Hash:"].into_iter().find_map(|header| text.split_once(header));
+    if mac.is_none_or(|(_, mac)| mac.trim().len() < mac_length) {
+        return Err(truncated(path, "its PuTTY key does not end with a whole MAC"));
+    }
+    let mut lines = text.lines().map(str::trim);
+    let algorithm = lines.next().and_then(|line| Some(line.split_once(": ")?.1)).unwrap_or_default();
+    if !is_supported(algorithm) {
+        return Err(other_kind(path, algorithm));
+    }
+    let is_encrypted = !lines.any(|line| line == "Encryption: none");
+    let password = match is_encrypted {
+        true => Some(String::from_utf8_lossy(&passwords.of(path)?).into_owned()),
+        false => None,
+    };
+    let key = ssh_key::PrivateKey::from_ppk(text, password);
+    let spoiled =
+        |_| if is_encrypted { wrong_password(path) } else { damaged(path, "its PuTTY key is damaged") };
+    pair(path, key.map_err(spoiled)?.key_data())
+}
+
+fn other_kind(path: &Path, algorithm: &str) -> Problem {
+    let failure = match algorithm {
+        "ssh-dss" => unsupported_key(path, "a DSA key (ssh-dss)"),
+        other => unsupported_key(path, &format!("a key for {other}")),
+    };
+    match algorithm.starts_with("sk-") {
+        true => failure.next("the key itself is in a security key (FIDO), and stays there."),
+        false => failure,
+    }
+}
+
+fn curve(curve: EcdsaCurve) -> Curve {
+    match curve {
+        EcdsaCurve::NistP256 => Curve::P256,
+        EcdsaCurve::NistP384 => Curve::P384,
+        EcdsaCurve::NistP521 => Curve::P521,
+    }
+}
+
+fn number(number: &Mpint) -> Vec<u8> {
+    number.as_bytes().iter().copied().skip_while(|byte| *byte == 0).collect()
+}
+
+fn pair(path: &Path, pair: &KeypairData) -> Result<Kind, Problem> {
+    let key = match pair {
+        KeypairData::Ed25519(pair) => {
+            PrivateKey::Edwards(Edwards::Ed25519, Secret::from(&pair.private.to_bytes()[..]))
+        }
+        KeypairData::Ecdsa(pair) => {
+            let scalar = Secret::from(pair.private_key_bytes());
+            PrivateKey::Ec(curve(pair.curve()), scalar, Some(pair.public_key_bytes().to_vec()))
+        }
+        KeypairData::Rsa(pair) => {
+            let public =
+                RsaPublic { modulus: number(pair.public().n()), public_exponent: number(pair.public().e()) };
+            let exponent = Secret::from(number(pair.private().d()));
+            let whole = rsa::PrivateKey::complete(&public, &exponent);
+            PrivateKey::Rsa(
+                whole.map_err(|_| damaged(path, "the parts of its RSA key do not belong together"))?,
+            )
+        }
+        other => {
+            let algorithm = other.algorithm().map(|algorithm| algorithm.to_string());
+            return Err(other_kind(path, algorithm.as_deref().unwrap_or("something else")));
+        }
+    };
+    Ok(Kind::Private(key))
+}
+
+/// The public keys in a `.pub` file, in `authorized_keys`, or in the form of RFC 4716; `None` if there are none.
+pub fn public(path: &Path, text: &str) -> Option<Result<Vec<Kind>, Problem>> {
+    let lines: Vec<_> = text.lines().map(str::trim).collect();
+    if lines.first()?.starts_with("---- BEGIN SSH2 PUBLIC KEY") {
+        return Some(
+            rfc_4716(&lines)
+                .ok_or_else(|| match text.contains("---- END") {
+                    true => damaged(path, "its key is damaged"),
+                    false => truncated(path, "its SSH key has no END line"),
+                })
+                .and_then(|key| info(path, &key).map(|kind| vec![kind])),
+        );
+    }
+    let keys: Vec<_> = lines.into_iter().filter(|line| !line.is_empty() && !line.starts_with('#')).collect();
+    let keys: Option<Vec<_>> = keys.into_iter().map(without_options).collect();
+    let read = |line| {
+        let key = ssh_key::PublicKey::from_openssh(line).map_err(|_| unreadable_public(path, line))?;
+        info(path, &key)
+    };
+    Some(keys.filter(|keys| !keys.is_empty())?.into_iter().map(read).collect())
+}
+
+/// The key in a line of `authorized_keys`, which may have options in front (sshd(8)). Every key begins with `AAAA`.
+fn without_options(line: &str) -> Option<&str> {
+    let is_key = |key: &str| ["ssh-", "ecdsa-", "sk-"].iter().any(|start| key.starts_with(start));
+    let kind = line.find(" AAAA").and_then(|end| line[..end].rfind([' ', '\t'])).map_or(0, |space| space + 1);
+    [line, &line[kind..]].into_iter().find(|key| is_key(key))
+}
+
+/// Reads the base64 after the headers. A header that ends with a backslash continues on the next line.
+fn rfc_4716(lines: &[&str]) -> Option<ssh_key::PublicKey> {
+    let (mut text, mut goes_on) = (String::new(), false);
+    for line in lines.iter().skip(1).take_while(|line| !line.starts_with("----")) {
+        let is_header = goes_on || line.contains(':');
+        goes_on = is_header && line.ends_with('\\');
+        if !is_header {
+            text += line;
+        }
+    }
+    let bytes = STANDARD.decode(text).ok()?;
+    ssh_key::PublicKey::from_bytes(&bytes).ok()
+}
+
+fn info(path: &Path, key: &ssh_key::PublicKey) -> Result<Kind, Problem> {
+    match key.key_data() {
+        KeyData::Ed25519(key) => Ok(pkcs8::ed25519_public_info(&key.0)),
+        KeyData::Ecdsa(key) => Ok(pkcs8::ec_public_info(curve(key.curve()), key.as_sec1_bytes())),
+        KeyData::Rsa(key) => Ok(pkcs8::rsa_public_info(&RsaPublic {
+            modulus: number(key.n()),
+            public_exponent: number(key.e()),
+        })),
+        other => Err(other_kind(path, other.algorithm().as_ref())),
+    }
+    .map(Kind::Public)
+}

@@ -1,0 +1,75 @@
+//! Builds X.509 certificates (RFC 5280) whose signature is made elsewhere.
+
+use der::asn1::{Any, BitString};
+use der::{Decode, Encode, Sequence};
+use strongroom_base::error::Error;
+use strongroom_crypto::random;
+use x509_cert::certificate::Version;
+use x509_cert::ext::Extensions;
+use x509_cert::name::Name;
+use x509_cert::serial_number::SerialNumber;
+use x509_cert::spki::{AlgorithmIdentifierOwned, SubjectPublicKeyInfoOwned};
+use x509_cert::time::Validity;
+
+/// A TBSCertificate (RFC 5280 §4.1).
+#[derive(Sequence)]
+struct Statement {
+    #[asn1(context_specific = "0")]
+    version: Version,
+    serial_number: SerialNumber,
+    signature: AlgorithmIdentifierOwned,
+    issuer: Name,
+    validity: Validity,
+    subject: Name,
+    key: SubjectPublicKeyInfoOwned,
+    #[asn1(context_specific = "3")]
+    extensions: Extensions,
+}
+
+/// A signed document. Certificates and requests have the same form.
+#[derive(Sequence)]
+pub struct Signed {
+    pub what: Any,
+    pub algorithm: AlgorithmIdentifierOwned,
+    pub signature: BitString,
+}
+
+/// A new certificate, without what its signer adds.
+pub struct Content {
+    pub issuer: Name,
+    pub subject: Name,
+    pub key: SubjectPublicKeyInfoOwned,
+    pub validity: Validity,
+    pub extensions: Extensions,
+}
+
+impl Content {
+    /// The DER that is signed, with a random serial number.
+    pub fn statement(self, signature: AlgorithmIdentifierOwned) -> Result<Vec<u8>, Error> {
+        let mut serial = [0; 16];
+        random::fill(&mut serial)?;
+        serial[0] = serial[0] & 0x3f | 0x40;
+        let Content { issuer, subject, key, validity, extensions } = self;
+        let statement = SerialNumber::new(&serial).and_then(|serial_number| {
+            Statement {
+                version: Version::V3,
+                serial_number,
+                signature,
+                issuer,
+                validity,
+                subject,
+                key,
+                extensions,
+            }
+            .to_der()
+        });
+        statement.map_err(|_| Error::GeneralError)
+    }
+}
+
+impl Signed {
+    pub fn der(what: &[u8], algorithm: AlgorithmIdentifierOwned, signature: &[u8]) -> der::Result<Vec<u8>> {
+        Signed { what: Any::from_der(what)?, algorithm, signature: BitString::from_bytes(signature)? }
+            .to_der()
+    }
+}

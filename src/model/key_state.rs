@@ -1,0 +1,42 @@
+//! Derives a key's state from its attributes: in use, suspended, retired, or outside its validity period.
+
+use crate::object::Value;
+use crate::object::attribute::{AttributeType, CKA_STRONGROOM_RETIRED, CKA_STRONGROOM_SUSPENDED};
+use cryptoki_sys::{CKA_END_DATE, CKA_START_DATE};
+use std::time::{Duration, SystemTime};
+use strongroom_base::error::Error;
+use strongroom_base::format::writable;
+
+/// The day in UTC that is this many days from now, in the form of CK_DATE.
+pub fn day(days: u32) -> [u8; 8] {
+    let at = SystemTime::now() + Duration::from_secs(u64::from(days) * 86_400);
+    let text = humantime::format_rfc3339_seconds(writable(at)).to_string().replace('-', "");
+    let mut day = *b"00000000";
+    day.copy_from_slice(&text.as_bytes()[..8]);
+    day
+}
+
+/// The attributes that decide a key's state.
+pub const STATE: [AttributeType; 4] =
+    [CKA_STRONGROOM_SUSPENDED, CKA_STRONGROOM_RETIRED, CKA_START_DATE, CKA_END_DATE];
+
+/// The state of a key that nothing restricts today.
+pub const IN_USE: &str = "in use";
+/// Shown in place of [`IN_USE`] for a pending version. Scripts read this value.
+pub const PENDING: &str = "waits";
+
+/// The state of a key today. If several apply, the most restrictive one is shown. `values` are those of [`STATE`].
+pub fn state_of(values: &[Result<Value, Error>], today: [u8; 8]) -> &'static str {
+    let is = |at: usize| values.get(at) == Some(&Ok(Value::Bool(true)));
+    let date = |at: usize| match values.get(at) {
+        Some(Ok(Value::Date(date))) => *date,
+        _ => None,
+    };
+    match (date(2), date(3)) {
+        _ if is(0) => "suspended",
+        (Some(first), _) if first > today => "not yet valid",
+        _ if is(1) => "replaced",
+        (_, Some(last)) if last < today => "expired",
+        _ => IN_USE,
+    }
+}

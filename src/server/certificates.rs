@@ -1,0 +1,95 @@
+//! The certificates of the service's TLS: this host's own, and those of the clients that it enrols. The host's identity signs both.
+
+use der::Decode;
+use std::str::FromStr;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+use strongroom_base::error::{Error, Result};
+use strongroom_client::transport::tls::{self, PublicKey};
+use strongroom_crypto::ed25519::PrivateKey;
+use strongroom_keyfile::x509::{Content, Signed};
+use strongroom_token::records::host;
+use strongroom_token::{Client, Token};
+use tokio_rustls::rustls::sign::{CertifiedKey, Signer, SigningKey};
+use tokio_rustls::rustls::{self, SignatureAlgorithm, SignatureScheme};
+use x509_cert::ext::ToExtension;
+use x509_cert::ext::pkix::BasicConstraints;
+use x509_cert::name::Name;
+use x509_cert::spki::SubjectPublicKeyInfoOwned;
+use x509_cert::time::{Time, Validity};
+
+/// The subject of a host's certificate. Clients go by its key.
+const HOST: &str = "Strongroom host";
+
+/// This host's identity. Its key stays in guarded memory.
+#[derive(Clone)]
+pub struct HostKey(Arc<PrivateKey>);
+
+impl HostKey {
+    pub fn of(token: &Token) -> Result<HostKey> {
+        Ok(HostKey(Arc::new(host::signing_key(&*token.store()?)?.ok_or(Error::TokenNotRecognized)?)))
+    }
+
+    /// The key with a certificate of its own.
+    pub fn certified(self) -> Result<CertifiedKey> {
+        let certificate = self.certify(HOST, &self.0.public(), None)?;
+        Ok(CertifiedKey::new(vec![certificate.into()], Arc::new(self)))
+    }
+
+    fn signature(&self, message: &[u8]) -> Result<Vec<u8>> {
+        let mut signature = [0; 64];
+        self.0.sign(message, &mut signature).map(|()| signature.to_vec())
+    }
+
+    /// `until`: seconds since 1970, or `None` for ever.
+    fn certify(&self, name: &str, key: &PublicKey, until: Option<u64>) -> Result<Vec<u8>> {
+        let unwritten = |error: der::Error| Error::GeneralError.because(error);
+        let content = || {
+            let named = |name| Name::from_str(&format!("CN={name}"));
+            let time = |seconds| Time::try_from(SystemTime::UNIX_EPOCH + Duration::from_secs(seconds));
+            let is_no_authority = BasicConstraints { ca: false, path_len_constraint: None };
+            der::Result::Ok(Content {
+                issuer: named(HOST)?,
+                subject: named(name)?,
+                key: SubjectPublicKeyInfoOwned::from_der(&tls::key_info(key))?,
+                validity: Validity::new(time(0)?, until.map_or(Ok(Time::INFINITY), time)?),
+                extensions: vec![(true, &is_no_authority).to_extension(&Name::default(), &[])?],
+            })
+        };
+        let content = content().map_err(unwritten)?;
+        // Ed25519 has one name for its keys and its signatures.
+        let algorithm = content.key.algorithm.clone();
+        let statement = content.statement(algorithm.clone())?;
+        Signed::der(&statement, algorithm, &self.signature(&statement)?).map_err(unwritten)
+    }
+}
+
+pub fn of_client(token: &Token, client: &Client, key: &PublicKey) -> Result<Vec<u8>> {
+    HostKey::of(token)?.certify(&client.name, key, client.valid_until)
+}
+
+impl std::fmt::Debug for HostKey {
+    fn fmt(&self, to: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        to.write_str("HostKey")
+    }
+}
+
+impl SigningKey for HostKey {
+    fn choose_scheme(&self, offered: &[SignatureScheme]) -> Option<Box<dyn Signer>> {
+        offered.contains(&tls::SCHEME).then(|| Box::new(self.clone()) as _)
+    }
+
+    fn algorithm(&self) -> SignatureAlgorithm {
+        SignatureAlgorithm::ED25519
+    }
+}
+
+impl Signer for HostKey {
+    fn sign(&self, message: &[u8]) -> std::result::Result<Vec<u8>, rustls::Error> {
+        self.signature(message).map_err(|error| rustls::Error::General(error.name().into()))
+    }
+
+    fn scheme(&self) -> SignatureScheme {
+        tls::SCHEME
+    }
+}

@@ -1,0 +1,267 @@
+//! The service's port for other machines: it finds out by TLS which client of which token connects, and enrols new ones.
+
+use crate::certificates::{self, HostKey};
+use crate::listeners::{self, Admission, HANDSHAKE_TIMEOUT};
+use crate::newcomers::{Limited, Newcomer};
+use crate::supervision::bind_failure;
+use crate::{Enrolled, Server};
+use std::io::{self, ErrorKind};
+use std::net::{IpAddr, SocketAddr, TcpListener};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+use strongroom_base::codec::{Fields, Limits, Reader, Writer};
+use strongroom_base::error::{Error, Result};
+use strongroom_base::problem::Problem;
+use strongroom_client::admin::{FIRST, frame};
+use strongroom_client::transport::alive::STATUS;
+use strongroom_client::transport::enrolment::{Code, ENROLL};
+use strongroom_client::transport::stream::Stream;
+use strongroom_client::transport::tls::{self, PublicKey};
+use strongroom_token::audit::Process;
+use strongroom_token::{Client, Token};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio_rustls::LazyConfigAcceptor;
+use tokio_rustls::rustls::client::danger::HandshakeSignatureValid;
+use tokio_rustls::rustls::pki_types::{CertificateDer, UnixTime};
+use tokio_rustls::rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use tokio_rustls::rustls::server::{
+    Acceptor, ClientHello, NoServerSessionStorage, ResolvesServerCert, ServerConnection,
+};
+use tokio_rustls::rustls::sign::CertifiedKey;
+use tokio_rustls::rustls::{
+    self, CertificateError, DigitallySignedStruct, DistinguishedName, ServerConfig, SignatureScheme,
+};
+use tokio_rustls::server::TlsStream;
+
+/// How long a machine that was refused has to read why.
+const LAST_WORDS: Duration = Duration::from_secs(1);
+/// The longest request of a machine that is not enrolled, in bytes.
+const LONGEST: usize = 1024;
+/// How many bytes a machine may send before it has authenticated. A handshake takes 1 KiB, or 3 KiB with ML-KEM.
+const MAX_HANDSHAKE_BYTES: usize = 8 << 10;
+
+type Wire = Limited<TcpStream>;
+
+pub fn listen(address: SocketAddr) -> std::result::Result<TcpListener, Problem> {
+    TcpListener::bind(address).map_err(|error| {
+        let is_walled = error.raw_os_error() == Some(libc::EAFNOSUPPORT);
+        let failure =
+            Problem::new(format!("The service cannot listen at {address}: {error}.")).next(match is_walled {
+                true => "give its unit a network, as examples/hosts/README.md shows.",
+                false => "name another address with `listen` in [service], or with --listen.",
+            });
+        bind_failure(failure, &error)
+    })
+}
+
+/// Answers other machines for ever. Fails if the socket does. Several threads may run this for one socket.
+pub async fn run(
+    server: &'static Server,
+    admission: &'static Admission,
+    listener: TcpListener,
+) -> io::Result<()> {
+    listener.set_nonblocking(true)?;
+    let listener = tokio::net::TcpListener::from_std(listener)?;
+    loop {
+        let (socket, from) = listeners::next(async || listener.accept().await).await?;
+        let from = from.ip().to_canonical();
+        let newcomer = admission.newcomers.admit(from.into()).await;
+        tokio::spawn(async move {
+            let mut wire = Limited { stream: socket, remaining: Some(MAX_HANDSHAKE_BYTES) };
+            match identify(server, &mut wire, &newcomer, from).await {
+                Ok(Some((enrolled, tls))) => admission.spawn({
+                    let socket = wire.stream.into_std();
+                    move || {
+                        let mut stream = Stream::accepted(socket?, tls)?;
+                        stream.limit(Some(HANDSHAKE_TIMEOUT))?;
+                        server.answer_client(stream, enrolled, from)
+                    }
+                }),
+                Ok(None) => {}
+                Err(error) => {
+                    log::warn!("a connection from {from} was refused: {error}");
+                    newcomer.within(LAST_WORDS, close_gently(&mut wire)).await;
+                }
+            }
+        });
+    }
+}
+
+/// A socket with unread data is reset when it is closed, and the client would not learn why it was refused.
+async fn close_gently(wire: &mut Wire) -> io::Result<()> {
+    wire.shutdown().await?;
+    while wire.read(&mut [0; 256]).await? > 0 {}
+    Ok(())
+}
+
+/// What a machine has shown by the end of its handshake.
+enum Arrival<'a> {
+    Client(Enrolled, Box<ServerConnection>),
+    Enrolment(&'static Token, Code, PublicKey, Box<TlsStream<&'a mut Wire>>),
+    /// It wanted only a sign of life.
+    Probe,
+}
+
+/// The client at the other end. `None`: the machine wanted a sign of life or a certificate, and has its answer; or it
+/// was too slow.
+async fn identify(
+    server: &'static Server,
+    wire: &mut Wire,
+    newcomer: &Newcomer,
+    from: IpAddr,
+) -> io::Result<Option<(Enrolled, ServerConnection)>> {
+    match newcomer.within(HANDSHAKE_TIMEOUT, handshake(server, wire)).await.transpose()? {
+        Some(Arrival::Client(enrolled, tls)) => Ok(Some((enrolled, *tls))),
+        Some(Arrival::Enrolment(token, code, key, mut tls)) => {
+            // It may wait for the disk and for etcd. A right code is spent by it, so its answer is not given up.
+            let answer = tokio::task::spawn_blocking(move || enroll(token, &code, &key, from)).await??;
+            let sent = async { tls.write_all(&answer).await.and(tls.flush().await) };
+            newcomer.within(HANDSHAKE_TIMEOUT, sent).await.transpose().map(|_| None)
+        }
+        Some(Arrival::Probe) | None => Ok(None),
+    }
+}
+
+async fn handshake<'a>(server: &'static Server, wire: &'a mut Wire) -> io::Result<Arrival<'a>> {
+    let mut first = [0];
+    if wire.stream.peek(&mut first).await? == 0 || first == [STATUS] {
+        return wire.read(&mut first).await.map(|_| Arrival::Probe);
+    }
+    wire.stream.set_nodelay(true)?;
+    let hello = LazyConfigAcceptor::new(Acceptor::default(), wire).await?;
+    let slot = hello.client_hello().server_name().and_then(tls::slot_named);
+    let token = server.tokens().iter().find(|token| slot.is_none_or(|slot| slot == token.config().id));
+    let door = Arc::new(Door { token, client: OnceLock::new() });
+    let mut tls = hello.into_stream(Arc::new(Arc::clone(&door).config()?)).await?;
+    let token = token.ok_or(ErrorKind::NotFound)?;
+    if let Some(client) = door.client.get() {
+        let enrolled = Enrolled { slot: token.config().id, client: client.clone() };
+        return Ok(Arrival::Client(enrolled, Box::new(tls.into_inner().1)));
+    }
+    let (code, key) = read_enrolment(&mut tls).await?;
+    Ok(Arrival::Enrolment(token, code, key, Box::new(tls)))
+}
+
+/// Reads the one request that a machine without a certificate may make.
+async fn read_enrolment(tls: &mut TlsStream<&mut Wire>) -> io::Result<(Code, PublicKey)> {
+    if tls.read_u8().await? != FIRST {
+        return Err(io::Error::other("it has no certificate"));
+    }
+    tls.write_u8(FIRST).await?;
+    tls.flush().await?;
+    let unwanted = || io::Error::other("it has no certificate, and asks for none");
+    let length = usize::try_from(tls.read_u32_le().await?).ok().filter(|length| *length <= LONGEST);
+    let mut request = vec![0; length.ok_or_else(unwanted)?];
+    tls.read_exact(&mut request).await?;
+    enrolment(&request).ok_or_else(unwanted)
+}
+
+/// Enrols the machine at this address, and returns the message that answers it.
+fn enroll(token: &Token, code: &Code, key: &PublicKey, from: IpAddr) -> io::Result<Vec<u8>> {
+    let machine = Process { pid: 0, program: from.to_string(), account: None, client: None };
+    let certify = |client: &Client| certificates::of_client(token, client, key);
+    let enrolled = Process::answered(machine, || token.enroll(code, certify));
+    let mut answer = Writer::after(frame::begin());
+    match enrolled.and_then(|certificate| Ok((certificate, strongroom_token::admin::hosts_of(token)?.keys))) {
+        Ok(value) => answer.fields(&[("value", &value)]),
+        Err(error) => answer.fields(&[("error", &error)]),
+    }
+    Ok(frame::end(answer.finish()).ok_or(ErrorKind::OutOfMemory)?)
+}
+
+/// The code and the public key in a request to be enrolled.
+fn enrolment(request: &[u8]) -> Option<(Code, PublicKey)> {
+    let limits = Limits::new(LONGEST, |_| Ok(()));
+    let mut fields = Fields::read(&mut Reader::new(request, &limits)).ok()?;
+    fields.take::<String>("call").ok().filter(|call| call == ENROLL)?;
+    Some((fields.take("code").ok()?, fields.take("key").ok()?))
+}
+
+/// One handshake. The token is asked each time, so a revocation counts at once.
+struct Door {
+    /// `None`: the service has no such slot.
+    token: Option<&'static Token>,
+    /// The client whose certificate was shown. It has proved its key only when the handshake is over.
+    client: OnceLock<Client>,
+}
+
+impl std::fmt::Debug for Door {
+    fn fmt(&self, to: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        to.write_str("Door")
+    }
+}
+
+impl Door {
+    fn config(self: Arc<Door>) -> io::Result<ServerConfig> {
+        let builder = ServerConfig::builder_with_provider(tls::provider());
+        let builder = builder.with_protocol_versions(&[&rustls::version::TLS13]).map_err(io::Error::other)?;
+        let mut config = builder.with_client_cert_verifier(Arc::clone(&self) as _).with_cert_resolver(self);
+        // A resumed connection would show no certificate.
+        (config.session_storage, config.send_tls13_tickets) = (Arc::new(NoServerSessionStorage {}), 0);
+        Ok(config)
+    }
+
+    /// A host that was removed from its cluster shows no key: it would hear of no revocation.
+    fn host_key(&self) -> Result<CertifiedKey> {
+        let token = self.token.ok_or(Error::SlotIdInvalid)?;
+        if token.was_removed()? {
+            return Err(Error::TokenNotRecognized);
+        }
+        HostKey::of(token)?.certified()
+    }
+}
+
+impl ResolvesServerCert for Door {
+    fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        self.host_key().ok().map(Arc::new)
+    }
+}
+
+impl ClientCertVerifier for Door {
+    fn client_auth_mandatory(&self) -> bool {
+        false
+    }
+
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        &[]
+    }
+
+    fn verify_client_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: UnixTime,
+    ) -> std::result::Result<ClientCertVerified, rustls::Error> {
+        let client = self.token.map_or(Ok(None), |token| token.client_with(certificate));
+        let client = client.map_err(|error| rustls::Error::General(error.name().into()))?;
+        let client = client.ok_or(CertificateError::UnknownIssuer)?;
+        if client.has_expired() {
+            return Err(CertificateError::Expired.into());
+        }
+        self.client.get_or_init(|| client);
+        Ok(ClientCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> std::result::Result<HandshakeSignatureValid, rustls::Error> {
+        Err(CertificateError::BadSignature.into())
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> std::result::Result<HandshakeSignatureValid, rustls::Error> {
+        tls::verify(message, certificate, signature)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        vec![tls::SCHEME]
+    }
+}

@@ -1,0 +1,72 @@
+//! The sockets of the service: from systemd, or made here.
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use std::fs::Permissions;
+use std::io::ErrorKind;
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::Path;
+use std::time::{Duration, Instant};
+use strongroom_base::problem::Problem;
+use strongroom_model::config::ServiceConfig;
+
+/// How long a service that cannot start closes connections. systemd disables a socket that starts its service 20 times in
+/// 2 seconds, which programs that reconnect would otherwise cause.
+const REJECTION_PERIOD: Duration = Duration::from_secs(1);
+
+/// The sockets that systemd opened for this process.
+pub fn of_systemd() -> Result<Vec<UnixListener>, Problem> {
+    crate::listeners().map_err(|number| {
+        Problem::new(format!("Socket {number} of systemd is no Unix socket that takes connections."))
+            .next("give each ListenStream= in strongroom-serve.socket the path of a socket.")
+    })
+}
+
+/// Closes the connections at systemd's sockets, for a service that cannot start.
+///
+/// systemd keeps listening after the service has ended. A connection left in the queue would block its program, and start
+/// the service again at once. This way programs get an error, and the first one after the repair starts the service.
+pub fn reject_clients(sockets: &[UnixListener]) {
+    let sockets: Vec<_> = sockets.iter().filter(|socket| socket.set_nonblocking(true).is_ok()).collect();
+    let mut waiting: Vec<_> = sockets.iter().map(|socket| PollFd::new(socket, PollFlags::IN)).collect();
+    let deadline = Instant::now() + REJECTION_PERIOD;
+    while let Some(left) = deadline.checked_duration_since(Instant::now()).filter(|_| !sockets.is_empty()) {
+        // After an error of either call, the loop retries until the deadline.
+        let _ = poll(&mut waiting, Some(&Timespec::try_from(left).unwrap_or_default()));
+        sockets.iter().for_each(|socket| drop(socket.accept()));
+    }
+}
+
+/// A new socket where the configuration says.
+pub fn new(config: &ServiceConfig) -> Result<UnixListener, Problem> {
+    let path = &config.socket;
+    let failed = |error: std::io::Error| {
+        Problem::new(format!("The socket {} cannot be made: {error}.", path.display()))
+            .next("name one in a folder of your own with --socket.")
+    };
+    remove_old(path)?;
+    if let Some(folder) = path.parent() {
+        std::fs::create_dir_all(folder).map_err(failed)?;
+    }
+    let listener = UnixListener::bind(path).map_err(failed)?;
+    std::fs::set_permissions(path, Permissions::from_mode(mode(config))).map_err(failed)?;
+    Ok(listener)
+}
+
+/// The socket's mode. With a list of clients, the account at the other end decides. Without one, this mode does.
+pub fn mode(config: &ServiceConfig) -> u32 {
+    if config.clients.is_empty() { 0o660 } else { 0o666 }
+}
+
+/// Removes the socket of a service that ended without doing so.
+fn remove_old(path: &Path) -> Result<(), Problem> {
+    match UnixStream::connect(path) {
+        Ok(_) => Err(Problem::new(format!("A service answers at {} already.", path.display()))
+            .next("nothing; or stop it first; or name another socket with --socket.")),
+        Err(error) if error.kind() == ErrorKind::ConnectionRefused => {
+            let _ = std::fs::remove_file(path);
+            Ok(())
+        }
+        Err(_) => Ok(()),
+    }
+}

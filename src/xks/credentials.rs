@@ -1,0 +1,40 @@
+//! Credentials by which KMS signs its requests, and the file in which it gets them.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::json;
+use strongroom_base::error::Result;
+use strongroom_crypto::{Secret, random};
+use zeroize::Zeroizing;
+
+pub struct Credentials {
+    /// 20 characters of A-Z and 2-7.
+    pub access_key_id: String,
+    /// 32 random bytes in Base64.
+    pub secret: Secret,
+}
+
+impl Credentials {
+    pub fn new() -> Result<Credentials> {
+        const LETTERS: &[u8; 32] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567";
+        let mut id = [0; 20];
+        random::fill(&mut id)?;
+        let letter = |byte: &u8| char::from(LETTERS[usize::from(byte % 32)]);
+        let secret = Zeroizing::new(STANDARD.encode(&*Secret::random(32)?));
+        Ok(Credentials { access_key_id: id.iter().map(letter).collect(), secret: secret.as_bytes().into() })
+    }
+
+    /// The contents of the file that the KMS console takes.
+    pub fn console_file(&self, uri_path: &str) -> Zeroizing<String> {
+        Zeroizing::new(
+            json!({
+                "XksProxyUriPath": uri_path,
+                "XksProxyAuthenticationCredential": {
+                    "AccessKeyId": self.access_key_id,
+                    "RawSecretAccessKey": String::from_utf8_lossy(&self.secret),
+                },
+            })
+            .to_string(),
+        )
+    }
+}

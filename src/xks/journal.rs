@@ -1,0 +1,124 @@
+//! A line for each request on standard output: who asked for what, and how it ended. Never what was encrypted.
+//! Anybody can send requests without a valid signature, so their lines are rate-limited.
+
+use crate::api::{Caller, Operation, Refusal};
+use parking_lot::Mutex;
+use serde::Serialize;
+use std::time::{Duration, SystemTime};
+use strongroom_base::text::escape_json;
+use strongroom_token::audit::time;
+
+/// Lines are written together this often. One at a time would cost more than an encryption.
+const PAUSE: Duration = Duration::from_millis(100);
+/// The most bytes that wait. If standard output takes no more, lines are dropped and counted, and KMS is served.
+const MOST: usize = 4 << 20;
+
+/// One request.
+#[derive(Default)]
+pub struct Entry {
+    pub store: Option<String>,
+    pub key: Option<String>,
+    pub operation: Option<Operation>,
+    /// Its signature is right.
+    pub is_signed: bool,
+    pub caller: Caller,
+    pub status: u16,
+    pub refusal: Option<Refusal>,
+}
+
+#[derive(Serialize)]
+struct Line<'a> {
+    time: String,
+    client: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    store: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    operation: Option<&'a str>,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    kms_operation: &'a str,
+    status: u16,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    error: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reason: Option<&'a str>,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    kms_request_id: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    principal: Option<&'a str>,
+    microseconds: u64,
+}
+
+#[derive(Default)]
+struct Waiting {
+    lines: Vec<u8>,
+    dropped: u64,
+}
+
+pub struct Journal {
+    waiting: Mutex<Waiting>,
+    /// Writes lines, and returns whether that succeeded.
+    print: fn(&[u8]) -> bool,
+    /// Whether another line of this kind is within its rate limit.
+    is_within_limit: fn(&str) -> bool,
+}
+
+impl Journal {
+    pub fn new(print: fn(&[u8]) -> bool, is_within_limit: fn(&str) -> bool) -> Journal {
+        Journal { waiting: Mutex::default(), print, is_within_limit }
+    }
+
+    pub fn add(&self, client: &str, entry: &Entry, took: Duration) {
+        if !entry.is_signed {
+            let reason = entry.refusal.map_or("no reason", |refusal| refusal.reason);
+            if !(self.is_within_limit)(&format!("requests refused with {} ({reason})", entry.status)) {
+                return;
+            }
+        }
+        let caller = &entry.caller;
+        let line = Line {
+            time: time(SystemTime::now()),
+            client,
+            store: entry.store.as_deref(),
+            key: entry.key.as_deref(),
+            operation: entry.operation.map(Operation::name),
+            kms_operation: &caller.operation,
+            status: entry.status,
+            error: entry.refusal.map(|refusal| refusal.kind.name()),
+            reason: entry.refusal.map(|refusal| refusal.reason),
+            kms_request_id: &caller.request_id,
+            principal: caller.principal.as_deref(),
+            microseconds: took.as_micros() as u64,
+        };
+        let mut waiting = self.waiting.lock();
+        if waiting.lines.len() > MOST {
+            waiting.dropped += 1;
+        } else if serde_json::to_writer(&mut waiting.lines, &line).is_ok() {
+            waiting.lines.push(b'\n');
+        }
+    }
+
+    /// Writes what waits.
+    pub fn write(&self) {
+        let Waiting { lines, dropped } = std::mem::take(&mut *self.waiting.lock());
+        let lines = String::from_utf8_lossy(&lines);
+        if !lines.is_empty() && !(self.print)(escape_json(&lines).as_bytes()) {
+            log::warn!(
+                "{} lines about requests were lost: standard output cannot be written",
+                lines.lines().count()
+            );
+        }
+        if dropped > 0 {
+            log::warn!("{dropped} lines about requests were dropped: standard output was too slow");
+        }
+    }
+
+    /// Writes for ever.
+    pub fn keep_writing(&self) {
+        loop {
+            std::thread::sleep(PAUSE);
+            self.write();
+        }
+    }
+}

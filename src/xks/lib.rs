@@ -1,0 +1,19 @@
+//! The external key store (XKS) proxy for AWS KMS, API version 1: KMS encrypts and decrypts with keys of the token.
+//!
+//! A key store is a URI path prefix with its own credentials and keys. All of it is stored in the token ([`store`]), so every host
+//! of a cluster serves the same key stores. Start with [`http`].
+#![forbid(unsafe_code)]
+
+pub mod accounts;
+pub mod api;
+pub mod credentials;
+mod health;
+pub mod http;
+pub mod journal;
+pub mod numbers;
+mod repeats;
+mod request;
+mod signature;
+pub mod store;
+pub mod tls;
+pub mod work;

@@ -1,0 +1,91 @@
+//! What a monitor sees of the requests: how many, for which keys and callers, how they ended, and how long they took.
+
+use crate::api::{Kind, Operation};
+use crate::journal::Entry;
+use parking_lot::Mutex;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::exemplar::HistogramWithExemplars;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::registry::{Registry, Unit};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use strongroom_server::metrics_endpoint::Source;
+
+/// The most keys, and the most callers, that have numbers of their own. Further ones are counted together.
+const MOST: usize = 1000;
+const OTHER: &str = "other";
+
+/// Seconds. KMS gives up after 0.25.
+const STEPS: [f64; 9] = [0.0001, 0.0002, 0.0005, 0.001, 0.005, 0.025, 0.1, 0.25, 1.0];
+
+type Label = (&'static str, String);
+type Durations = HistogramWithExemplars<[Label; 1]>;
+
+#[derive(Clone)]
+pub struct Numbers {
+    requests: Family<[Label; 4], Counter>,
+    callers: Family<[Label; 2], Counter>,
+    durations: Family<[Label; 2], Durations, fn() -> Durations>,
+    keys_seen: Arc<Mutex<BTreeSet<String>>>,
+    callers_seen: Arc<Mutex<BTreeSet<String>>>,
+}
+
+impl Default for Numbers {
+    fn default() -> Numbers {
+        Numbers {
+            requests: Family::default(),
+            callers: Family::default(),
+            durations: Family::new_with_constructor(|| Durations::new(STEPS.into_iter())),
+            keys_seen: Arc::default(),
+            callers_seen: Arc::default(),
+        }
+    }
+}
+
+/// The name, as long as there are few.
+fn bounded(seen: &Mutex<BTreeSet<String>>, name: &str) -> String {
+    let mut seen = seen.lock();
+    if !seen.contains(name) {
+        if seen.len() >= MOST {
+            return OTHER.into();
+        }
+        seen.insert(name.to_owned());
+    }
+    name.to_owned()
+}
+
+impl Numbers {
+    pub fn add(&self, entry: &Entry, took: Duration) {
+        let store = ("store", entry.store.clone().unwrap_or_default());
+        let operation = ("operation", entry.operation.map(Operation::name).unwrap_or_default().to_owned());
+        let error = entry.refusal.map(|refusal| refusal.kind);
+        // Strangers could ask for any number of keys.
+        let is_known = entry.is_signed && error != Some(Kind::KeyNotFound);
+        let key = entry.key.as_ref().filter(|_| is_known).map(|key| bounded(&self.keys_seen, key));
+        let key = ("key", key.unwrap_or_default());
+        let caller = &entry.caller;
+        if let Some(principal) = &caller.principal {
+            let principal = ("principal", bounded(&self.callers_seen, principal));
+            self.callers.get_or_create(&[store.clone(), principal]).inc();
+        }
+        let example = Some([("kms_request_id", caller.request_id.clone())]);
+        let example = example.filter(|[(_, id)]| (1..=100).contains(&id.len()));
+        let durations = self.durations.get_or_create(&[store.clone(), operation.clone()]);
+        durations.observe(took.as_secs_f64(), example, None);
+        drop(durations);
+        let error = ("error", error.map(Kind::name).unwrap_or_default().to_owned());
+        self.requests.get_or_create(&[store, key, operation, error]).inc();
+    }
+}
+
+impl Source for Numbers {
+    fn register(&self, registry: &mut Registry) -> Result<(), String> {
+        let kms = registry.sub_registry_with_prefix("kms");
+        kms.register("requests", "Requests of AWS KMS", self.requests.clone());
+        kms.register("caller_requests", "Requests by the AWS principal behind them", self.callers.clone());
+        let help = "How long requests took, from their head to the answer";
+        kms.register_with_unit("request_duration", help, Unit::Seconds, self.durations.clone());
+        Ok(())
+    }
+}

@@ -1,0 +1,190 @@
+//! AWS Signature Version 4, seen from the side that checks it. Credentials are a key store's own and nothing of IAM.
+
+use crate::api::{Kind, Refusal};
+use hyper::HeaderMap;
+use hyper::header::AUTHORIZATION;
+use std::time::{Duration, SystemTime};
+use strongroom_base::format::{from_hex, hex};
+use strongroom_crypto::hash::Hmac;
+use strongroom_crypto::{Hash, Secret};
+
+const ALGORITHM: &str = "AWS4-HMAC-SHA256";
+const SERVICE: &str = "kms-xks-proxy";
+/// How far a request's date may be off.
+pub const TOLERANCE: Duration = Duration::from_secs(300);
+
+const REFUSED: Refusal = Kind::AuthenticationFailed.because("the signature or its credentials are wrong");
+
+/// What the headers of a request say about its signature.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Claim<'a> {
+    pub access_key_id: &'a str,
+    /// The day for which the signing key is derived: YYYYMMDD.
+    pub day: &'a str,
+    region: &'a str,
+    time: &'a str,
+    /// The moment that `time` says.
+    pub date: SystemTime,
+    headers: &'a str,
+    pub signature: Secret,
+}
+
+/// The time in `X-Amz-Date`: YYYYMMDDTHHMMSSZ.
+fn moment(text: &str) -> Option<SystemTime> {
+    if text.len() != 16 || !text.is_ascii() {
+        return None;
+    }
+    let (day, time) = (&text[..8], &text[9..15]);
+    let readable =
+        format!("{}-{}-{}T{}:{}:{}Z", &day[..4], &day[4..6], &day[6..], &time[..2], &time[2..4], &time[4..]);
+    (text[8..].starts_with('T') && text.ends_with('Z')).then_some(())?;
+    humantime::parse_rfc3339(&readable).ok()
+}
+
+impl<'a> Claim<'a> {
+    /// Reads the headers. Fails unless they are for this region and for about now.
+    pub fn read(headers: &'a HeaderMap, region: &str, now: SystemTime) -> Result<Claim<'a>, Refusal> {
+        let claim = Claim::parse(headers).ok_or(REFUSED)?;
+        if claim.region != region {
+            return Err(
+                Kind::AuthenticationFailed.because("the request is for another region than this key store")
+            );
+        }
+        let date = claim.date;
+        let off = now.duration_since(date).or_else(|_| date.duration_since(now)).unwrap_or(Duration::MAX);
+        if off > TOLERANCE {
+            let reason = "the request's date is more than 5 minutes off this host's clock";
+            return Err(Kind::AuthenticationFailed.because(reason));
+        }
+        Ok(claim)
+    }
+
+    fn parse(headers: &'a HeaderMap) -> Option<Claim<'a>> {
+        let time = headers.get("x-amz-date")?.to_str().ok()?;
+        let text = headers.get(AUTHORIZATION)?.to_str().ok()?.strip_prefix(ALGORITHM)?;
+        let (mut credential, mut signed, mut signature) = (None, None, None);
+        for part in text.split(',') {
+            match part.trim().split_once('=')? {
+                ("Credential", value) => credential = Some(value),
+                ("SignedHeaders", value) => signed = Some(value),
+                ("Signature", value) => signature = from_hex(value),
+                _ => return None,
+            }
+        }
+        let mut scope = credential?.split('/');
+        let [access_key_id, day, region, SERVICE, "aws4_request"] =
+            std::array::from_fn(|_| scope.next().unwrap_or(""))
+        else {
+            return None;
+        };
+        let headers = signed?;
+        let has = |wanted| headers.split(';').any(|name| name == wanted);
+        let fits = scope.next().is_none()
+            && time.starts_with(day)
+            && day.len() == 8
+            && has("host")
+            && has("x-amz-date");
+        fits.then_some(())?;
+        let (date, signature) = (moment(time)?, Secret::from(signature?));
+        Some(Claim { access_key_id, day, region, time, date, headers, signature })
+    }
+
+    /// Checks the signature of a POST without a query. `key`: see [`signing_key`].
+    pub fn check(&self, key: &[u8], path: &str, headers: &HeaderMap, body: &[u8]) -> Result<(), Refusal> {
+        let mut request = format!("POST\n{path}\n\n");
+        for name in self.headers.split(';') {
+            if !headers.contains_key(name) {
+                return Err(REFUSED);
+            }
+            request += name;
+            request += ":";
+            for (place, value) in headers.get_all(name).iter().enumerate() {
+                let words = value.to_str().map_err(|_| REFUSED)?.split_ascii_whitespace();
+                for (count, word) in words.enumerate() {
+                    request += if count > 0 {
+                        " "
+                    } else if place > 0 {
+                        ","
+                    } else {
+                        ""
+                    };
+                    request += word;
+                }
+            }
+            request += "\n";
+        }
+        request += &format!("\n{}\n{}", self.headers, hex(&Hash::Sha256.digest(body)));
+        let digest = hex(&Hash::Sha256.digest(request.as_bytes()));
+        let (time, day, region) = (self.time, self.day, self.region);
+        let signed = format!("{ALGORITHM}\n{time}\n{day}/{region}/{SERVICE}/aws4_request\n{digest}");
+        let right = Hmac::sha256(key, &[signed.as_bytes()]);
+        // Compared in constant time.
+        if self.signature == Secret::from(&right[..]) { Ok(()) } else { Err(REFUSED) }
+    }
+}
+
+/// Credentials that a key store does not have.
+pub fn unknown() -> Refusal {
+    REFUSED
+}
+
+/// The key that signs the requests of one day, from the HMAC of that day under `AWS4` and the secret access key.
+pub fn signing_key(of_day: &[u8], region: &str) -> Secret {
+    let of_region = Secret::from(&Hmac::sha256(of_day, &[region.as_bytes()])[..]);
+    let of_service = Secret::from(&Hmac::sha256(&of_region, &[SERVICE.as_bytes()])[..]);
+    Secret::from(&Hmac::sha256(&of_service, &[b"aws4_request"])[..])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PATH: &str = "/nile/kms/xks/v1/health";
+
+    /// Signed by an implementation of its own: Python's hmac and hashlib.
+    const SIGNATURE: &str = "735ad0095914283a1dbb8ce5501828ad75ab74d4133963a9ab1c00b023db7934";
+
+    fn headers(region: &str, signature: &str) -> HeaderMap {
+        let credential = format!("AAAABBBBCCCCDDDDEEEE/20261222/{region}/kms-xks-proxy/aws4_request");
+        let authorization = format!(
+            "{ALGORITHM} Credential={credential}, SignedHeaders=host;x-amz-date, Signature={signature}"
+        );
+        let mut headers = HeaderMap::new();
+        headers.insert("host", "nile.example:8443".parse().unwrap());
+        headers.insert("x-amz-date", "20261222T041500Z".parse().unwrap());
+        headers.insert("authorization", authorization.parse().unwrap());
+        headers
+    }
+
+    fn now() -> SystemTime {
+        humantime::parse_rfc3339("2026-12-22T04:15:00Z").unwrap()
+    }
+
+    #[test]
+    fn a_right_signature_is_taken_and_each_changed_part_refused() {
+        let headers = headers("eu-central-1", SIGNATURE);
+        let claim = Claim::read(&headers, "eu-central-1", now()).unwrap();
+        let key = signing_key(&Hmac::sha256(b"AWS4secret", &[claim.day.as_bytes()]), "eu-central-1");
+        assert_eq!(claim.check(&key, PATH, &headers, b"{}"), Ok(()));
+        assert!(claim.check(&key, PATH, &headers, b"{ }").is_err());
+        assert!(claim.check(&key, "/other", &headers, b"{}").is_err());
+        assert!(claim.check(&key[1..], PATH, &headers, b"{}").is_err());
+    }
+
+    #[test]
+    fn other_regions_dates_and_headers_are_refused() {
+        let good = headers("eu-central-1", SIGNATURE);
+        let minutes = |minutes: u64| Duration::from_secs(60 * minutes);
+        assert!(Claim::read(&good, "eu-west-1", now()).is_err());
+        assert!(Claim::read(&good, "eu-central-1", now() + minutes(4)).is_ok());
+        assert!(Claim::read(&good, "eu-central-1", now() - minutes(6)).is_err());
+        for (from, to) in
+            [("host;", ""), ("aws4_request", "aws4"), ("20261222/", "20261221/"), ("Signature", "S")]
+        {
+            let mut spoiled = good.clone();
+            let text = good["authorization"].to_str().unwrap().replace(from, to);
+            spoiled.insert("authorization", text.parse().unwrap());
+            assert_eq!(Claim::read(&spoiled, "eu-central-1", now()), Err(REFUSED), "{from}");
+        }
+    }
+}

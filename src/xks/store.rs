@@ -1,0 +1,264 @@
+//! Key stores as objects of the token. All of them are private and belong to one crypto user, whose hosts all have them.
+//!
+//! | what | object | label | content |
+//! |---|---|---|---|
+//! | a store | data object, application [`STORE`] | its name | [`Settings`] as JSON |
+//! | a key in its list | data object, application [`KEY`] | `STORE/KEY_ID` | CKA_UNIQUE_ID of the key's first version |
+//! | credentials | HMAC key that cannot be read | `AWS KMS STORE ACCESSKEYID` | `AWS4` and the secret access key |
+
+use crate::credentials::Credentials;
+use cryptoki_sys::*;
+use std::sync::Arc;
+use strongroom_base::error::{Error, Result};
+use strongroom_base::problem::Problem;
+use strongroom_model::key_store::{KEY, STORE, Settings, label_of_credentials};
+use strongroom_model::mechanism::{self, Params};
+use strongroom_model::object::attribute::{
+    CKA_STRONGROOM_AUDIT_USE, CKA_STRONGROOM_RETIRED, CKA_STRONGROOM_SERIES, CKA_STRONGROOM_VERSION,
+};
+use strongroom_model::object::{Template, Value, text};
+use strongroom_model::token::Handle;
+use strongroom_token::session::Library;
+use strongroom_token::{Access, Login, Token};
+
+/// How many pairs of credentials a store has at most.
+const VALID: usize = 2;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Store {
+    pub name: String,
+    pub settings: Settings,
+    /// The handle of its data object, or 0 for one that is not in the token yet.
+    pub object: Handle,
+}
+
+/// A key in a store's list.
+#[derive(Debug, PartialEq, Eq)]
+pub struct ListedKey {
+    /// Version and handle, newest first. All of them decrypt, also a pending one: earlier builds encrypted under it.
+    pub versions: Vec<(u32, Handle)>,
+    /// The version that encrypts: see [`View::encrypting_version`].
+    pub active: Option<(u32, Handle)>,
+    /// A version has CKA_STRONGROOM_AUDIT_USE: each use costs a durable write.
+    pub is_audited: bool,
+}
+
+/// The token as one user sees it.
+pub struct View {
+    pub library: &'static Library,
+    pub token: &'static Token,
+    pub login: Arc<Login>,
+    pub session: u64,
+}
+
+fn string(value: Option<&Result<Value>>) -> String {
+    let bytes = value.and_then(|value| value.as_ref().ok()).and_then(Value::bytes).unwrap_or_default();
+    String::from_utf8_lossy(bytes).into_owned()
+}
+
+fn data_object(application: &str, label: &str, content: Vec<u8>) -> Template {
+    vec![
+        (CKA_CLASS, Value::Ulong(CKO_DATA)),
+        (CKA_TOKEN, Value::Bool(true)),
+        (CKA_PRIVATE, Value::Bool(true)),
+        text(CKA_APPLICATION, application),
+        text(CKA_LABEL, label),
+        (CKA_VALUE, Value::Bytes(content)),
+    ]
+}
+
+impl View {
+    pub fn access(&self) -> Access<'_> {
+        Access { login: Some(&self.login), write: true, session: self.session }
+    }
+
+    fn find(&self, class: u64, terms: &[(u64, Value)]) -> Result<Vec<Handle>> {
+        let mut template = vec![(CKA_CLASS, Value::Ulong(class))];
+        template.extend(terms.iter().cloned());
+        self.token.find(self.access(), &template)
+    }
+
+    /// Objects that the user made. Anybody can show, share or give others of the same name.
+    fn own(&self, class: u64, terms: &[(u64, Value)]) -> Result<Vec<Handle>> {
+        let mut own = Vec::new();
+        for object in self.find(class, terms)? {
+            if self.token.is_own(self.access(), object)? {
+                own.push(object);
+            }
+        }
+        Ok(own)
+    }
+
+    fn attributes(&self, object: Handle, kinds: &[u64]) -> Result<Vec<Result<Value>>> {
+        self.token.attributes(self.access(), object, kinds)
+    }
+
+    /// The user's key stores by name. One whose settings make no sense is named in the log and left out.
+    pub fn stores(&self) -> Result<Vec<Store>> {
+        let mut stores = Vec::new();
+        for object in self.own(CKO_DATA, &[text(CKA_APPLICATION, STORE)])? {
+            let values = self.attributes(object, &[CKA_LABEL, CKA_VALUE])?;
+            let name = string(values.first());
+            match serde_json::from_str(&string(values.get(1))) {
+                Ok(settings) => stores.push(Store { name, settings, object }),
+                Err(error) => log::warn!("the settings of the key store {name} make no sense: {error}"),
+            }
+        }
+        stores.sort_by(|one, other| one.name.cmp(&other.name));
+        Ok(stores)
+    }
+
+    /// Stores a store's settings.
+    fn save(&self, store: &mut Store) -> Result<()> {
+        let content = serde_json::to_vec(&store.settings).map_err(|_| Error::GeneralError)?;
+        if store.object == 0 {
+            let template = data_object(STORE, &store.name, content);
+            store.object = self.library.create_object(self.session, template)?;
+            return Ok(());
+        }
+        self.token.modify(self.access(), store.object, vec![(CKA_VALUE, Value::Bytes(content))])
+    }
+
+    /// Adds the newest credentials, and ends all but the ones before.
+    pub fn add_credentials(&self, store: &mut Store, made: &Credentials) -> Result<()> {
+        let template = vec![
+            (CKA_CLASS, Value::Ulong(CKO_SECRET_KEY)),
+            (CKA_KEY_TYPE, Value::Ulong(CKK_GENERIC_SECRET)),
+            (CKA_TOKEN, Value::Bool(true)),
+            (CKA_PRIVATE, Value::Bool(true)),
+            (CKA_SENSITIVE, Value::Bool(true)),
+            (CKA_EXTRACTABLE, Value::Bool(false)),
+            (CKA_SIGN, Value::Bool(true)),
+            (CKA_VERIFY, Value::Bool(false)),
+            text(CKA_LABEL, &label_of_credentials(&store.name, &made.access_key_id)),
+            (CKA_VALUE, Value::Bytes([b"AWS4", &made.secret[..]].concat())),
+        ];
+        self.library.create_object(self.session, template)?;
+        store.settings.credentials.insert(0, made.access_key_id.clone());
+        self.keep_credentials(store, VALID)
+    }
+
+    /// Ends all credentials but the newest ones.
+    pub fn keep_credentials(&self, store: &mut Store, most: usize) -> Result<()> {
+        let kept = most.min(store.settings.credentials.len());
+        let ended = store.settings.credentials.split_off(kept);
+        // First the list: credentials that are in it and not in the token would be an error.
+        self.save(store)?;
+        ended.iter().try_for_each(|id| self.end_credentials(&store.name, id))
+    }
+
+    fn end_credentials(&self, store: &str, access_key_id: &str) -> Result<()> {
+        self.destroy(&self.credentials(store, access_key_id)?)
+    }
+
+    fn destroy(&self, objects: &[Handle]) -> Result<()> {
+        if objects.is_empty() { Ok(()) } else { self.token.destroy_all(self.access(), objects) }
+    }
+
+    /// The HMAC keys of these credentials: one, unless something is wrong.
+    pub fn credentials(&self, store: &str, access_key_id: &str) -> Result<Vec<Handle>> {
+        self.own(CKO_SECRET_KEY, &[text(CKA_LABEL, &label_of_credentials(store, access_key_id))])
+    }
+
+    fn entries(&self, store: &Store, key_id: &str) -> Result<Vec<Handle>> {
+        let label = format!("{}/{key_id}", store.name);
+        self.own(CKO_DATA, &[text(CKA_APPLICATION, KEY), text(CKA_LABEL, &label)])
+    }
+
+    /// The ids of the keys in a store's list.
+    pub fn keys(&self, store: &Store) -> Result<Vec<String>> {
+        let in_store = |label: String| Some(label.strip_prefix(&store.name)?.strip_prefix('/')?.to_owned());
+        let mut keys = Vec::new();
+        for entry in self.own(CKO_DATA, &[text(CKA_APPLICATION, KEY)])? {
+            keys.extend(in_store(string(self.attributes(entry, &[CKA_LABEL])?.first())));
+        }
+        keys.sort();
+        Ok(keys)
+    }
+
+    /// A key in a store's list with all its versions. `None`: it is not in the list. No versions: the key is deleted.
+    pub fn listed(&self, store: &Store, key_id: &str) -> Result<Option<ListedKey>> {
+        let Some(entry) = self.entries(store, key_id)?.first().copied() else { return Ok(None) };
+        let first = string(self.attributes(entry, &[CKA_VALUE])?.first());
+        let mut found = self.find(CKO_SECRET_KEY, &[text(CKA_STRONGROOM_SERIES, &first)])?;
+        // The first version is in no series before its first rotation, nor when it comes back from a backup of that time.
+        let alone = self.find(CKO_SECRET_KEY, &[text(CKA_UNIQUE_ID, &first)])?;
+        found.extend(alone.into_iter().filter(|first| !found.contains(first)).collect::<Vec<_>>());
+        let mut key = ListedKey { versions: Vec::new(), active: None, is_audited: false };
+        for handle in found {
+            let values = self.attributes(handle, &[CKA_STRONGROOM_VERSION, CKA_STRONGROOM_AUDIT_USE])?;
+            if let Some(Ok(Value::Ulong(version))) = values.first() {
+                key.versions.push((*version as u32, handle));
+            }
+            key.is_audited |= values.get(1) == Some(&Ok(Value::Bool(true)));
+        }
+        key.versions.sort_by(|one, other| other.cmp(one));
+        let active = self.encrypting_version(key.versions.iter().map(|(_, handle)| *handle))?;
+        key.active = key.versions.iter().copied().find(|(_, handle)| Some(*handle) == active);
+        Ok(Some(key))
+    }
+
+    /// The active one of a key's versions, which are given newest first. Without one, the newest retired version, whose
+    /// attributes decide what it still does. Never a pending version: deleting it cancels the rotation, and would lose
+    /// what it encrypted.
+    pub fn encrypting_version(&self, versions: impl Iterator<Item = Handle>) -> Result<Option<Handle>> {
+        let mut newest_retired = None;
+        for version in versions {
+            if self.attributes(version, &[CKA_STRONGROOM_RETIRED])?.contains(&Ok(Value::Bool(true))) {
+                newest_retired.get_or_insert(version);
+            } else if !self.token.is_pending(self.access(), version)? {
+                return Ok(Some(version));
+            }
+        }
+        Ok(newest_retired)
+    }
+
+    /// Adds a key to a store's list, and returns its id.
+    pub fn add_key(&self, store: &Store, key_id: &str, key: Handle) -> Result<String> {
+        let ids = self.attributes(key, &[CKA_STRONGROOM_SERIES, CKA_UNIQUE_ID])?;
+        let series = string(ids.first());
+        let first = if series.is_empty() { string(ids.get(1)) } else { series };
+        let template = data_object(KEY, &format!("{}/{key_id}", store.name), first.clone().into_bytes());
+        self.library.create_object(self.session, template)?;
+        Ok(first)
+    }
+
+    /// Takes a key out of a store's list. False if it is not there.
+    pub fn remove_key(&self, store: &Store, key_id: &str) -> Result<bool> {
+        let entries = self.entries(store, key_id)?;
+        self.destroy(&entries)?;
+        Ok(!entries.is_empty())
+    }
+
+    /// Makes an AES key.
+    pub fn make_key(&self, template: Template) -> Result<Handle> {
+        self.library.generate_key(self.session, mechanism::find(CKM_AES_KEY_GEN)?, Params::None, template)
+    }
+
+    /// The one secret key with this id or label.
+    pub fn secret_key(&self, name: &str) -> std::result::Result<Handle, Problem> {
+        let mut found = self.find(CKO_SECRET_KEY, &[text(CKA_UNIQUE_ID, name)])?;
+        if found.is_empty() {
+            found = self.find(CKO_SECRET_KEY, &[text(CKA_LABEL, name)])?;
+        }
+        match found[..] {
+            [key] => Ok(key),
+            [] => Err(Problem::new(format!("There is no secret key {name}."))
+                .next("`strongroom key list` shows what there is.")),
+            _ => Err(Problem::new(format!("{} keys are called {name}.", found.len()))
+                .next("name one by its id: `strongroom key list`.")),
+        }
+    }
+
+    /// Deletes a store with its list and credentials.
+    pub fn delete_store(&self, store: &Store) -> Result<()> {
+        let mut objects = vec![store.object];
+        for key_id in self.keys(store)? {
+            objects.extend(self.entries(store, &key_id)?);
+        }
+        for id in &store.settings.credentials {
+            objects.extend(self.credentials(&store.name, id)?);
+        }
+        self.destroy(&objects)
+    }
+}

@@ -1,0 +1,203 @@
+//! TLS: the server's certificate, which is read again when its file changes, and the names of clients.
+
+use parking_lot::Mutex;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+use strongroom_base::problem::Problem;
+use strongroom_model::config::KmsConfig;
+use tokio_rustls::TlsAcceptor;
+use tokio_rustls::rustls::client::danger::HandshakeSignatureValid;
+use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
+use tokio_rustls::rustls::pki_types::pem::PemObject;
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use tokio_rustls::rustls::server::WebPkiClientVerifier;
+use tokio_rustls::rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use tokio_rustls::rustls::{
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore, ServerConfig,
+    ServerConnection, SignatureScheme,
+};
+use x509_parser::extensions::GeneralName;
+use x509_parser::parse_x509_certificate;
+
+/// How often the files are looked at.
+const LOOK: Duration = Duration::from_secs(1);
+
+/// The files of the configuration.
+struct Files {
+    certificate: PathBuf,
+    private_key: PathBuf,
+    client_ca: Option<PathBuf>,
+    client_names: Vec<String>,
+}
+
+struct Current {
+    looked: Instant,
+    /// When each file was changed last.
+    changed: Vec<Option<SystemTime>>,
+    acceptor: TlsAcceptor,
+}
+
+pub struct Tls {
+    files: Files,
+    current: Mutex<Current>,
+}
+
+fn unusable(path: &Path, error: impl std::fmt::Display) -> Problem {
+    Problem::new(format!("{} cannot be used: {error}.", path.display()))
+        .next("name PEM files with --certificate, --private-key and --client-ca.")
+}
+
+fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Problem> {
+    let read = CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+    match read {
+        Ok(found) if !found.is_empty() => Ok(found),
+        Ok(_) => Err(unusable(path, "there is no certificate in it")),
+        Err(error) => Err(unusable(path, error)),
+    }
+}
+
+impl Files {
+    fn changed(&self) -> Vec<Option<SystemTime>> {
+        let files = [Some(&self.certificate), Some(&self.private_key), self.client_ca.as_ref()];
+        files.into_iter().flatten().map(|file| std::fs::metadata(file).ok()?.modified().ok()).collect()
+    }
+
+    fn acceptor(&self) -> Result<TlsAcceptor, Problem> {
+        let provider = Arc::new(ring::default_provider());
+        let key = PrivateKeyDer::from_pem_file(&self.private_key);
+        let key = key.map_err(|error| unusable(&self.private_key, error))?;
+        let builder =
+            ServerConfig::builder_with_provider(Arc::clone(&provider)).with_safe_default_protocol_versions();
+        let builder = builder.map_err(|error| unusable(&self.certificate, error))?;
+        let builder = match &self.client_ca {
+            None => builder.with_no_client_auth(),
+            Some(path) => builder.with_client_cert_verifier(self.verifier(path, provider)?),
+        };
+        let config = builder.with_single_cert(certificates(&self.certificate)?, key);
+        let mut config = config.map_err(|error| unusable(&self.certificate, error))?;
+        config.alpn_protocols = vec![b"http/1.1".to_vec()];
+        Ok(TlsAcceptor::from(Arc::new(config)))
+    }
+
+    fn verifier(
+        &self,
+        path: &Path,
+        provider: Arc<CryptoProvider>,
+    ) -> Result<Arc<dyn ClientCertVerifier>, Problem> {
+        let mut roots = RootCertStore::empty();
+        for certificate in certificates(path)? {
+            roots.add(certificate).map_err(|error| unusable(path, error))?;
+        }
+        // Load balancers have no certificate, and ask whether the service works: `http` answers them nothing else.
+        let inner =
+            WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).allow_unauthenticated();
+        let inner = inner.build().map_err(|error| unusable(path, error))?;
+        let names = self.client_names.clone();
+        Ok(if names.is_empty() { inner } else { Arc::new(Named { inner, names }) })
+    }
+}
+
+impl Tls {
+    pub fn new(config: &KmsConfig) -> Result<Tls, Problem> {
+        let (Some(certificate), Some(private_key)) = (config.certificate.clone(), config.private_key.clone())
+        else {
+            return Err(Problem::usage("KMS connects by HTTPS only, and there is no certificate.")
+                .next("name one with --certificate and --private-key, or in [kms] of the configuration."));
+        };
+        let (client_ca, client_names) = (config.client_ca.clone(), config.client_names.clone());
+        let files = Files { certificate, private_key, client_ca, client_names };
+        let current =
+            Current { looked: Instant::now(), changed: files.changed(), acceptor: files.acceptor()? };
+        Ok(Tls { files, current: Mutex::new(current) })
+    }
+
+    /// Whether this client may ask for more than the service's health: it showed a certificate, or needs none.
+    pub fn is_known(&self, client: &ServerConnection) -> bool {
+        self.files.client_ca.is_none() || client.peer_certificates().is_some()
+    }
+
+    /// For the next connection. Files that cannot be used are named in the log, and the ones before stay.
+    pub fn acceptor(&self) -> TlsAcceptor {
+        let mut current = self.current.lock();
+        if current.looked.elapsed() > LOOK {
+            current.looked = Instant::now();
+            let changed = self.files.changed();
+            if changed != current.changed {
+                current.changed = changed;
+                match self.files.acceptor() {
+                    Ok(acceptor) => {
+                        current.acceptor = acceptor;
+                        log::info!("the changed certificate files are in use");
+                    }
+                    Err(failure) => {
+                        log::warn!("the certificate before stays in use: {}", failure.to_line(&[]))
+                    }
+                }
+            }
+        }
+        current.acceptor.clone()
+    }
+}
+
+/// Accepts certificates of the right CA with one of these names alone.
+#[derive(Debug)]
+struct Named {
+    inner: Arc<dyn ClientCertVerifier>,
+    names: Vec<String>,
+}
+
+/// Tells if a certificate is for one of these names: the CN of its subject, or a DNS name.
+fn is_for(certificate: &[u8], names: &[String]) -> bool {
+    let Ok((_, certificate)) = parse_x509_certificate(certificate) else { return false };
+    let is_right = |found: &str| names.iter().any(|name| name == found);
+    let common = certificate.subject().iter_common_name().any(|common| common.as_str().is_ok_and(is_right));
+    let alternatives = certificate.subject_alternative_name().ok().flatten();
+    let is_dns = |other: &GeneralName<'_>| matches!(other, GeneralName::DNSName(dns) if is_right(dns));
+    common || alternatives.is_some_and(|names| names.value.general_names.iter().any(is_dns))
+}
+
+impl ClientCertVerifier for Named {
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        self.inner.root_hint_subjects()
+    }
+
+    fn client_auth_mandatory(&self) -> bool {
+        self.inner.client_auth_mandatory()
+    }
+
+    fn verify_client_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, Error> {
+        let verified = self.inner.verify_client_cert(certificate, intermediates, now)?;
+        match is_for(certificate, &self.names) {
+            true => Ok(verified),
+            false => Err(CertificateError::ApplicationVerificationFailure.into()),
+        }
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.inner.verify_tls12_signature(message, certificate, signature)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.inner.verify_tls13_signature(message, certificate, signature)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.inner.supported_verify_schemes()
+    }
+}
