@@ -59,8 +59,7 @@ impl Run for Wrap {
     fn run(&self, context: &mut Context) -> Outcome {
         // Fails before the key leaves the token and the audit log records it.
         if let Some(path) = self.path.as_deref().filter(|path| path.exists()) {
-            return Err(Failure::new(format!("{}: File exists; nothing was wrapped.", path.display()))
-                .next("name a new file."));
+            return Err(crate::draft::unwritable(path, &std::io::ErrorKind::AlreadyExists.into()));
         }
         let session = context.user_session()?;
         let key = find_one(&session, &self.payload, &[CKO_PRIVATE_KEY, CKO_SECRET_KEY])?;
