@@ -131,7 +131,8 @@ impl Run {
             let (mut out, mut length) = ([0; 16], 16);
             let mut ecb = mechanism(CKM_AES_ECB);
             check(call!(self.module, C_EncryptInit, self.session, &mut ecb, key)).expect("C_EncryptInit");
-            let data = [3u8; 16].as_mut_ptr();
+            let mut block = [3u8; 16];
+            let data = block.as_mut_ptr();
             check(call!(self.module, C_Encrypt, self.session, data, 16, out.as_mut_ptr(), &mut length))
                 .expect("C_Encrypt");
             out

@@ -311,6 +311,6 @@ mod tests {
     #[test]
     fn secrets_are_not_printed() {
         let shown = format!("{:?}", Value::from_c(CKA_VALUE, b"hunter2"));
-        assert!(!shown.contains("hunter2") && !shown.contains("104"), "{shown}");
+        assert_eq!(shown, "Ok(Secret(Secret(7 bytes)))");
     }
 }
