@@ -104,9 +104,7 @@ fn is_same_file(one: &Path, other: &Path) -> bool {
         return one.is_file() && (one.dev(), one.ino()) == (other.dev(), other.ino());
     }
     let resolved = |path: &Path| {
-        path.canonicalize()
-            .ok()
-            .or_else(|| Some(folder_of(path).canonicalize().ok()?.join(path.file_name()?)))
+        real_path(path).ok().or_else(|| Some(real_path(folder_of(path)).ok()?.join(path.file_name()?)))
     };
     resolved(one).is_some_and(|one| Some(one) == resolved(other))
 }

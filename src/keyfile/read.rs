@@ -81,9 +81,9 @@ pub fn is_text(bytes: &[u8]) -> bool {
 fn decode_hex(text: &str) -> Option<Vec<u8>> {
     let text = Secret::from(text.to_ascii_lowercase().into_bytes());
     let text = std::str::from_utf8(&text).ok()?;
-    let Some(rest) = text.strip_prefix("0x") else { return Some(parse_hex(text)?) };
+    let Some(rest) = text.strip_prefix("0x") else { return parse_hex(text) };
     if !rest.contains("0x") {
-        return Some(parse_hex(rest)?);
+        return parse_hex(rest);
     }
     let byte = |digits: &str| match parse_hex(digits.trim_end_matches(','))?[..] {
         [byte] => Some(byte),

@@ -5,6 +5,7 @@
 //!
 //! To add a family, add a function that does one case to a file below, and its name to `storms!`.
 #![allow(clippy::unwrap_used)]
+#![allow(clippy::print_stdout)]
 
 mod ciphers;
 mod pairs;

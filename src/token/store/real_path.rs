@@ -51,6 +51,7 @@ fn steps(path: &Path) -> impl DoubleEndedIterator<Item = PathBuf> + '_ {
 }
 
 #[cfg(test)]
+#[allow(clippy::disallowed_methods)]
 mod tests {
     use super::*;
     use std::os::unix::fs::symlink;
