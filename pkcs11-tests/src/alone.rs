@@ -1,4 +1,5 @@
-//! The module with a token of its own, for one test at a time: a process has only one module.
+//! A fixture that gives one test exclusive use of the module and of a fresh token. A process has only one instance of
+//! the module, so such tests run one at a time.
 
 use crate::{Module, call, cheap_config, check, service};
 use cryptoki_sys::*;
@@ -6,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::ptr::null_mut;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Calls C_Finalize when dropped.
+/// Exclusive use of the module, with a temporary configuration. Calls C_Finalize when dropped.
 pub struct Alone {
     pub module: Module,
     pub config: PathBuf,
@@ -15,7 +16,7 @@ pub struct Alone {
 }
 
 impl Alone {
-    /// The module is not initialised, and there is no token.
+    /// Loads the module without initialising it or creating a token.
     pub fn new() -> Alone {
         static TURN: Mutex<()> = Mutex::new(());
         let turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
@@ -23,7 +24,7 @@ impl Alone {
         Alone { module: Module::load(), config, folder, _turn: turn }
     }
 
-    /// A token with an officer and a user. Nobody is logged in, and no session is open.
+    /// Creates a token with an officer and a user. Nobody is logged in, and no session is open.
     pub fn with_token() -> Alone {
         let alone = Alone::new();
         let there = service::wanted().then(|| service::start(&alone.config));
@@ -32,7 +33,7 @@ impl Alone {
         alone
     }
 
-    /// Calls C_Finalize and C_Initialize. The module then no longer knows which passwords were right.
+    /// Calls C_Finalize and C_Initialize, which clears the module's cache of verified passwords.
     pub fn again(&self) {
         check(call!(self.module, C_Finalize, null_mut())).expect("C_Finalize");
         self.module.initialize(&self.config).expect("C_Initialize");

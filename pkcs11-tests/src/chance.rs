@@ -1,11 +1,11 @@
-//! Random choices that a seed repeats, and settings for long test runs.
+//! A seeded random number generator for reproducible tests, and environment settings for long test runs.
 
-/// A number from the environment variable `name`, or `otherwise` if it is not set.
+/// Reads a number from the environment variable `name`. Returns `default` if it is not set.
 pub fn setting(name: &str, otherwise: u64) -> u64 {
     std::env::var(name).map_or(otherwise, |value| value.parse().expect("a number"))
 }
 
-/// Random numbers that need no good source (splitmix64).
+/// A seeded, non-cryptographic random number generator (splitmix64).
 pub struct Chance(pub u64);
 
 impl Chance {

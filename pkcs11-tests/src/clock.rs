@@ -1,7 +1,7 @@
-//! Processes whose clock is wrong, by Debian's libfaketime.
+//! Runs processes with a shifted wall clock, using Debian's libfaketime.
 
-/// The environment of a process whose clock is shifted, for example by `-1h` or `+2d`. Timers stay right, because they
-/// use the monotonic clock.
+/// Returns the environment variables that shift a process's wall clock, for example by `-1h` or `+2d`. Timers are
+/// unaffected, because they use the monotonic clock.
 pub fn under_clock(shift: &str) -> Vec<(String, String)> {
     let value = |name: &str, value: &str| (name.to_owned(), value.to_owned());
     vec![
@@ -11,7 +11,7 @@ pub fn under_clock(shift: &str) -> Vec<(String, String)> {
     ]
 }
 
-/// The library that shifts the clock of a process that preloads it.
+/// Returns the path of libfaketime, for `LD_PRELOAD`.
 pub fn library() -> String {
     let folders = std::fs::read_dir("/usr/lib").expect("libraries").flatten();
     let library = folders.map(|folder| folder.path().join("faketime/libfaketime.so.1"));

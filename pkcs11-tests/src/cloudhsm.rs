@@ -13,7 +13,8 @@ pub const CLOUDHSM_WRAP_NO_PAD: CK_MECHANISM_TYPE = CKM_VENDOR_DEFINED | 0x2109;
 pub const CLOUDHSM_WRAP_PKCS5_PAD: CK_MECHANISM_TYPE = CKM_VENDOR_DEFINED | 0x210a;
 pub const CLOUDHSM_WRAP_ZERO_PAD: CK_MECHANISM_TYPE = CKM_VENDOR_DEFINED | 0x216f;
 
-/// A part of what is derived from: a counter, a text, or the length of all keys. Numbers are the widths in bits.
+/// A field of the PRF's input data: a counter, a byte string, or the total length of the derived keys. The numbers are
+/// widths in bits.
 #[derive(Clone, Copy)]
 pub enum Field<'a> {
     Counter(CK_ULONG),
@@ -29,7 +30,7 @@ struct KdfParams {
     first: *mut CK_PRF_DATA_PARAM,
 }
 
-/// `fields`: each with the number of its type.
+/// Builds CloudHSM's SP 800-108 mechanism. Each entry of `fields` pairs a `CK_PRF_DATA_PARAM` type code with its value.
 pub fn kdf(prf: CK_MECHANISM_TYPE, fields: &[(CK_ULONG, Field)]) -> CK_MECHANISM {
     let one = |(kind, field): &(CK_ULONG, Field)| {
         let bytes = match field {

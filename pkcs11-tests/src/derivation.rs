@@ -1,4 +1,5 @@
-//! Makes the parameters of derivations, and derives keys with them. Parameters live as long as the process.
+//! Builders for the parameters of key derivation mechanisms, and helpers that derive keys. The parameters are leaked,
+//! so their pointers stay valid until the process exits.
 
 use crate::cloudhsm::{self, CLOUDHSM_KDF, Field};
 use crate::keys::{Attribute, no, number, template, yes};
@@ -7,7 +8,7 @@ use crate::{Module, Result, call, check};
 use cryptoki_sys::*;
 use std::ptr::null_mut;
 
-/// A copy that lives as long as the process. NULL if there is nothing to copy.
+/// Returns a pointer to a leaked copy of `items`, or NULL if `items` is empty.
 pub fn kept<T: Clone + 'static>(items: &[T]) -> *mut T {
     if items.is_empty() {
         return null_mut();
@@ -30,7 +31,7 @@ pub fn ecdh(kind: CK_MECHANISM_TYPE, kdf: CK_EC_KDF_TYPE, shared: &[u8], point: 
     )
 }
 
-/// HKDF-SHA-256, both halves, without salt.
+/// HKDF-SHA-256 with both extract and expand, and no salt.
 pub const HKDF: CK_HKDF_PARAMS = CK_HKDF_PARAMS {
     bExtract: CK_TRUE,
     bExpand: CK_TRUE,
@@ -43,12 +44,12 @@ pub const HKDF: CK_HKDF_PARAMS = CK_HKDF_PARAMS {
     ulInfoLen: 0,
 };
 
-/// CKM_CONCATENATE_BASE_AND_DATA or a similar mechanism, with this text.
+/// Builds CKM_CONCATENATE_BASE_AND_DATA or a similar mechanism, with `text` as its data.
 pub fn joined(kind: CK_MECHANISM_TYPE, text: &[u8]) -> CK_MECHANISM {
     with(kind, CK_KEY_DERIVATION_STRING_DATA { pData: kept(text), ulLen: text.len() as CK_ULONG })
 }
 
-/// A derivation that depends on a text: HKDF's info, SP 800-108's data, PBKDF2's password.
+/// Builds a KDF mechanism that takes `text` as HKDF's info, SP 800-108's data or PBKDF2's password.
 pub fn kdf(kind: CK_MECHANISM_TYPE, text: &[u8]) -> CK_MECHANISM {
     let (pointer, length) = (kept(text), text.len() as CK_ULONG);
     match kind {
@@ -90,18 +91,19 @@ pub fn data(bytes: &[u8]) -> CK_PRF_DATA_PARAM {
     }
 }
 
-/// A field that holds a structure.
+/// Builds an SP 800-108 data parameter whose value is a structure.
 pub fn field<T: Clone + 'static>(kind: CK_PRF_DATA_TYPE, value: T) -> CK_PRF_DATA_PARAM {
     CK_PRF_DATA_PARAM { type_: kind, pValue: kept(&[value]).cast(), ulValueLen: size_of::<T>() as CK_ULONG }
 }
 
-/// A big-endian counter of so many bits: the iteration variable of counter mode, or an additional counter in other
-/// modes.
+/// Builds a big-endian counter that is `bits` wide: the iteration variable in counter mode, or an additional counter in
+/// the other modes.
 pub fn counter(kind: CK_PRF_DATA_TYPE, bits: CK_ULONG) -> CK_PRF_DATA_PARAM {
     field(kind, CK_SP800_108_COUNTER_FORMAT { bLittleEndian: CK_FALSE, ulWidthInBits: bits })
 }
 
-/// The length of all derived keys, as a number of `bits` bits. `method` is the standard's way to count it.
+/// Builds the field for the total length of the derived keys (DKM length), `bits` wide. `method` selects how PKCS#11
+/// computes that length.
 pub fn derived_length(method: CK_SP800_108_DKM_LENGTH_METHOD, bits: CK_ULONG) -> CK_PRF_DATA_PARAM {
     let format = CK_SP800_108_DKM_LENGTH_FORMAT {
         dkmLengthMethod: method,

@@ -1,6 +1,6 @@
-//! Three members of etcd on loopback, with mutual TLS and user authentication. Tests can kill them, freeze them, cut
-//! them off from each other, fill them up, and restore them from a snapshot. Needs Debian's etcd-server, etcd-client
-//! and openssl.
+//! A three-member etcd cluster on loopback, with mutual TLS and user authentication. Tests can kill, freeze and
+//! partition its members, exhaust its storage quota, and restore it from a snapshot. Needs Debian's etcd-server,
+//! etcd-client and openssl.
 
 use crate::links::{self, Links};
 use crate::wires::{Mine, Wires};
@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-/// The user as which hosts log in to etcd. A file in the folder has the password.
+/// The etcd user that hosts log in as. Its password is in the file `engine.pw` in the test's directory.
 pub const USER: &str = "strongroom";
 const PASSWORD: &str = "engine-pw-1";
 const ROOT: &str = "root:root-pw-1";
@@ -24,13 +24,13 @@ pub struct Etcd {
     peers: Vec<u16>,
     /// The connections between the members.
     pub links: Links,
-    /// Counts what passes between the members, and between them and hosts.
+    /// Counts the traffic between the members, and between members and hosts.
     pub mine: Arc<Mine>,
     members: Vec<Option<Child>>,
     options: Vec<String>,
 }
 
-/// A port below those that the kernel gives to outgoing connections, so that a killed member finds its port free again.
+/// Returns a free port below the kernel's ephemeral range, so that a killed member can bind it again on restart.
 fn free_port() -> u16 {
     static ASKED: AtomicU32 = AtomicU32::new(0);
     loop {
@@ -54,8 +54,8 @@ fn run(command: &mut Command) -> Output {
     output
 }
 
-/// A CA, and one certificate that all ends use. It is valid for 127.0.0.1 and for the members' addresses among each
-/// other. A second one has no common name: etcd's gateway for HTTP refuses others.
+/// Creates a CA and one certificate for all endpoints, valid for 127.0.0.1 and for the members' peer addresses. Also
+/// creates a certificate without a common name, because etcd's HTTP gateway rejects certificates that have one.
 fn certificates(folder: &Path) {
     let openssl = |words: &str| run(Command::new("openssl").current_dir(folder).args(words.split(' ')));
     let key = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes";
@@ -73,12 +73,12 @@ fn certificates(folder: &Path) {
 }
 
 impl Etcd {
-    /// Starts the members, and waits until they have a leader and ask for a password.
+    /// Starts the members, waits until they have elected a leader, and enables authentication.
     pub fn start(folder: &Path) -> Etcd {
         Etcd::start_with(folder, &[])
     }
 
-    /// Starts the members like [`Etcd::start`], each with these further options.
+    /// Like [`Etcd::start`], but passes these extra options to each member.
     pub fn start_with(folder: &Path, options: &[&str]) -> Etcd {
         certificates(folder);
         std::fs::write(folder.join("engine.pw"), PASSWORD).expect("password");
@@ -135,7 +135,7 @@ impl Etcd {
         self.members[member] = Some(child);
     }
 
-    /// kill -9.
+    /// Kills a member with SIGKILL.
     pub fn kill_member(&mut self, member: usize) {
         if let Some(mut child) = self.members[member].take() {
             let _ = child.kill();
@@ -148,11 +148,11 @@ impl Etcd {
     }
 
     fn signal(&self, member: usize, signal: i32) {
-        // SAFETY: a signal to a child of ours that was not waited for.
+        // SAFETY: the target is our own child, which has not been reaped.
         assert_eq!(unsafe { libc::kill(self.process(member) as i32, signal) }, 0);
     }
 
-    /// The member that leads the others, if one reports that it does.
+    /// Returns the index of the member that reports itself as leader, if any.
     pub fn leader(&self) -> Option<usize> {
         (0..links::MEMBERS).find(|member| {
             let words = ["endpoint", "status", "--write-out=fields"];
@@ -165,7 +165,7 @@ impl Etcd {
         })
     }
 
-    /// Freezes a member. Its connections stay open and silent, as if somebody had pulled its cable.
+    /// Freezes a member with SIGSTOP. Its connections stay open but silent, as if its network cable had been pulled.
     pub fn freeze_member(&self, member: usize) {
         self.signal(member, libc::SIGSTOP);
     }
@@ -203,7 +203,7 @@ impl Etcd {
         self.wait();
     }
 
-    /// The newest revision.
+    /// Returns etcd's current revision.
     pub fn revision(&self) -> i64 {
         let said = self.control(&["get", "strongroom/", "--write-out=fields"]).stdout;
         let said = String::from_utf8(said).expect("text");
@@ -211,7 +211,7 @@ impl Etcd {
         revision.expect("a revision").parse().expect("a number")
     }
 
-    /// The members' own addresses, without wires in between.
+    /// Returns the members' direct client URLs, which bypass the fault-injecting proxies.
     pub fn endpoints(&self) -> Vec<String> {
         self.ports.iter().map(|port| url(*port)).collect()
     }
@@ -232,7 +232,7 @@ impl Etcd {
         command
     }
 
-    /// Runs etcdctl as etcd's operator.
+    /// Runs etcdctl as etcd's root user.
     pub fn control(&self, words: &[&str]) -> Output {
         run(&mut self.command(words, true))
     }
@@ -245,7 +245,7 @@ impl Etcd {
         assert!(ran.status.success() || said.contains("has been compacted"), "{said}");
     }
 
-    /// Runs etcdctl with this input. Returns whether it succeeded.
+    /// Runs etcdctl with `input` on stdin. Returns whether it succeeded.
     fn feed(&self, words: &[&str], input: &[u8]) -> bool {
         let mut command = self.command(words, true);
         command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
@@ -254,12 +254,12 @@ impl Etcd {
         child.wait().expect("etcdctl").success()
     }
 
-    /// Writes a value as etcd's operator.
+    /// Writes a value as etcd's root user.
     pub fn put(&self, key: &str, value: &[u8]) {
         assert!(self.feed(&["put", key], value), "{key}");
     }
 
-    /// Writes junk below a prefix until etcd has no room left.
+    /// Writes junk under `prefix` until etcd's storage quota is exhausted.
     pub fn fill_up(&self, prefix: &str) {
         let junk = vec![b'x'; 1 << 20];
         let room = (0..100).take_while(|number| self.feed(&["put", &format!("{prefix}{number}")], &junk));
@@ -279,14 +279,14 @@ impl Etcd {
         text.lines().filter(|line| !line.is_empty()).map(str::to_owned).collect()
     }
 
-    /// Hosts may compact the history of this etcd. Since 3.4.42, 3.5.28 and 3.6.9 only administrators may.
+    /// Returns whether hosts may compact this etcd's history. Since 3.4.42, 3.5.28 and 3.6.9 only administrators may.
     pub fn lets_hosts_compact(&self) -> bool {
         let words = ["--user", &format!("{USER}:{PASSWORD}"), "compaction", "1"];
         let said = self.command(&words, false).output().expect("etcdctl");
         !String::from_utf8_lossy(&said.stderr).contains("permission denied")
     }
 
-    /// Writes a key so many times, as a host does with its status.
+    /// Writes a key `times` times, as a host does with its status.
     pub fn put_often(&self, key: &str, times: u32) {
         let ask = |call: &str, token: &str, data: serde_json::Value| {
             let mut curl = Command::new("curl");
@@ -300,7 +300,7 @@ impl Etcd {
         let login = ask("auth/authenticate", "", serde_json::json!({ "name": name, "password": password }));
         let login: serde_json::Value = serde_json::from_slice(&login).expect("JSON");
         let value = serde_json::json!({ "key": BASE64_STANDARD.encode(key), "value": "" });
-        // curl asks once for each number, and leaves the part behind the # out.
+        // curl sends one request for each number in the range, and does not send the URL fragment (after the `#`).
         ask(&format!("kv/put#[1-{times}]"), login["token"].as_str().expect("a token"), value);
     }
 
@@ -327,10 +327,10 @@ impl Etcd {
         dead
     }
 
-    /// From now on, the member's files cannot grow, and it can write only where they have room already.
+    /// Simulates a full disk for a member by setting its file size limit (`RLIMIT_FSIZE`) to zero.
     pub fn leave_no_room(&self, member: usize) {
         let none = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-        // SAFETY: a limit for a child of ours that was not waited for.
+        // SAFETY: sets a limit on our own child, which has not been reaped.
         let set = unsafe {
             libc::prlimit(self.process(member) as i32, libc::RLIMIT_FSIZE, &none, std::ptr::null_mut())
         };
@@ -358,7 +358,7 @@ impl Etcd {
         }
     }
 
-    /// The end of each member's log.
+    /// Returns the last lines of each member's log.
     fn last_words(&self) -> String {
         let log = |member| {
             std::fs::read_to_string(self.folder.join(format!("etcd-{member}.log"))).unwrap_or_default()
@@ -367,7 +367,7 @@ impl Etcd {
         (0..links::MEMBERS).map(log).map(end).collect::<Vec<_>>().join("\n\n")
     }
 
-    /// Wires to all members, for one host.
+    /// Creates fault-injecting TCP proxies from one host to all members.
     pub fn wires(&self) -> Wires {
         Wires::new(&self.ports, &self.mine)
     }

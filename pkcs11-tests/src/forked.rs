@@ -1,21 +1,22 @@
-//! A forked child of the test program, which calls the module, as workers of servers do.
+//! Runs a closure in a forked child of the test process, to call the module the way the workers of a pre-forking server
+//! do.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-/// A child at work.
+/// A running forked child.
 pub struct Child(libc::pid_t);
 
 impl Child {
-    /// Forks. The child ends with `work`, or by its alarm after 20 seconds.
+    /// Forks and runs `f` in the child. The child exits when `f` returns, or is killed by an alarm after 20 seconds.
     pub fn start(work: impl FnOnce() -> bool) -> Child {
-        // SAFETY: the child only calls the module and the system, and ends.
+        // SAFETY: the child only calls the module and the operating system, and then exits.
         let child = unsafe { libc::fork() };
         if child == 0 {
-            // SAFETY: ends the child if it hangs.
+            // SAFETY: only sets a timer, which kills the child if it hangs.
             unsafe { libc::alarm(20) };
-            // A panic must not leave this block: the child would go on with the other tests.
+            // A panic must not unwind out of this block, or the child would continue with the other tests.
             let well = catch_unwind(AssertUnwindSafe(work)).unwrap_or(false);
-            // SAFETY: ends the child without the parent's handlers.
+            // SAFETY: exits the child without running the parent's exit handlers.
             unsafe { libc::_exit(i32::from(!well)) };
         }
         assert!(child > 0, "no child");
@@ -26,7 +27,7 @@ impl Child {
         self.0
     }
 
-    /// Waits for the child's end. Returns whether its work returned true.
+    /// Waits for the child to exit. Returns whether its closure returned true.
     pub fn ends_well(self) -> bool {
         let mut status = -1;
         // SAFETY: the child is ours.

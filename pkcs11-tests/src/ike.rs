@@ -1,4 +1,5 @@
-//! Makes the parameters of IKE's mechanisms. They live as long as the process.
+//! Builders for the parameters of the IKE key derivation mechanisms. The parameters are leaked, so they stay valid
+//! until the process exits.
 
 #![allow(non_snake_case)]
 
@@ -12,8 +13,8 @@ fn there(key: Option<Key>) -> (CK_BBOOL, Key) {
     (CK_BBOOL::from(key.is_some()), key.unwrap_or_default())
 }
 
-/// For SKEYID or SKEYSEED. `data_as_key`: the base key is the secret that the peers agreed on. `new`: the new secret,
-/// when an exchange renews keys.
+/// Builds CKM_IKE_PRF_DERIVE, which derives SKEYID or SKEYSEED. Set `data_as_key` if the base key is the peers' shared
+/// secret. `new` is the new shared secret when rekeying.
 pub fn first(
     prf: CK_MECHANISM_TYPE,
     data_as_key: bool,
@@ -36,7 +37,7 @@ pub fn first(
     )
 }
 
-/// For SKEYID_d, SKEYID_a and SKEYID_e, which have the numbers 0, 1 and 2.
+/// Builds CKM_IKE1_PRF_DERIVE, which derives SKEYID_d, SKEYID_a and SKEYID_e (key numbers 0, 1 and 2).
 pub fn next(
     prf: CK_MECHANISM_TYPE,
     agreed: Key,
@@ -61,7 +62,7 @@ pub fn next(
     )
 }
 
-/// The mechanism of IKE version 1 that derives keys as long as ciphers need them.
+/// Builds the IKEv1 mechanism that expands key material to the length that a cipher needs.
 pub fn extended_1(prf: CK_MECHANISM_TYPE, agreed: Option<Key>, data: &[u8]) -> CK_MECHANISM {
     let (bHasKeygxy, hKeygxy) = there(agreed);
     let (pExtraData, ulExtraDataLen) = (kept(data), data.len() as CK_ULONG);
@@ -71,7 +72,7 @@ pub fn extended_1(prf: CK_MECHANISM_TYPE, agreed: Option<Key>, data: &[u8]) -> C
     )
 }
 
-/// The mechanism of IKE version 2 that derives keys as long as ciphers need them.
+/// Builds the IKEv2 mechanism (prf+) that expands key material to the length that a cipher needs.
 pub fn extended_2(prf: CK_MECHANISM_TYPE, seed: Option<Key>, data: &[u8]) -> CK_MECHANISM {
     let (bHasSeedKey, hSeedKey) = there(seed);
     let (pSeedData, ulSeedDataLen) = (kept(data), data.len() as CK_ULONG);

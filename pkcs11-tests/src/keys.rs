@@ -1,4 +1,4 @@
-//! Short ways to write templates, and to make, find and use keys.
+//! Test helpers that build attribute templates, and generate, find and use keys.
 
 use crate::{Module, Result, call, check, vectors};
 use cryptoki_sys::*;
@@ -27,13 +27,13 @@ pub fn bytes(kind: CK_ATTRIBUTE_TYPE, value: &[u8]) -> Attribute {
     Attribute { kind, bytes: value.to_vec() }
 }
 
-/// An attribute whose value is a template. It points into `inner`, which must live as long.
+/// Builds an attribute whose value is a template. It points into `inner`, which must outlive it.
 pub fn nested(kind: CK_ATTRIBUTE_TYPE, inner: &[CK_ATTRIBUTE]) -> Attribute {
-    // SAFETY: plain data, as long as it is.
+    // SAFETY: `inner` is plain data, and the slice covers exactly its size.
     bytes(kind, unsafe { std::slice::from_raw_parts(inner.as_ptr().cast(), size_of_val(inner)) })
 }
 
-/// The attributes in C's form. They still belong to `attributes`.
+/// Converts attributes to a `CK_ATTRIBUTE` array, whose pointers borrow from `attributes`.
 pub fn template(attributes: &[Attribute]) -> Vec<CK_ATTRIBUTE> {
     let one = |a: &Attribute| CK_ATTRIBUTE {
         type_: a.kind,
@@ -64,7 +64,7 @@ pub const P521: &[u8] = b"\x06\x05\x2b\x81\x04\x00\x23";
 /// brainpoolP384r1, which every build has.
 pub const BP384: &[u8] = b"\x06\x09\x2b\x24\x03\x03\x02\x08\x01\x01\x0b";
 
-/// A key pair, or a secret key in both places. `public` verifies and encrypts; `private` signs and decrypts.
+/// A key pair, or the same secret key in both fields. `public` verifies and encrypts; `private` signs and decrypts.
 #[derive(Clone, Copy, Debug)]
 pub struct Pair {
     pub public: CK_OBJECT_HANDLE,
@@ -132,7 +132,7 @@ impl Module {
         Ok(pair)
     }
 
-    /// One attribute, by the two calls that clients make.
+    /// Reads one attribute with the two-call convention: first the length, then the value.
     pub fn attribute(
         &self,
         session: CK_SESSION_HANDLE,
@@ -147,7 +147,7 @@ impl Module {
         Ok(value)
     }
 
-    /// A new shared secret by C_EncapsulateKey, by the two calls that clients make. Returns the ciphertext and the key.
+    /// Calls C_EncapsulateKey with the two-call convention. Returns the ciphertext and the new shared secret's handle.
     pub fn encapsulate(
         &self,
         session: CK_SESSION_HANDLE,
@@ -214,7 +214,7 @@ impl Module {
         self.aes_for(session, &[CKA_ENCRYPT, CKA_DECRYPT, CKA_SIGN, CKA_VERIFY])
     }
 
-    /// An AES key for all uses. Only a token with loosened rules makes one.
+    /// Generates an AES key with all usages, which requires a token with relaxed key rules.
     pub fn aes_of_all_uses(&self, session: CK_SESSION_HANDLE) -> CK_OBJECT_HANDLE {
         self.aes_for(session, &[CKA_ENCRYPT, CKA_DECRYPT, CKA_WRAP, CKA_UNWRAP, CKA_SIGN, CKA_VERIFY])
     }
@@ -225,22 +225,22 @@ impl Module {
         self.generate(session, CKM_AES_KEY_GEN, &attributes).expect("AES key")
     }
 
-    /// An AES key for these uses, which may be wrapped.
+    /// Generates an extractable AES key with these usages.
     pub fn aes_for(&self, session: CK_SESSION_HANDLE, usage: &[CK_ATTRIBUTE_TYPE]) -> CK_OBJECT_HANDLE {
         let mut attributes = vec![number(CKA_VALUE_LEN, 32), yes(CKA_EXTRACTABLE)];
         attributes.extend(usage.iter().copied().map(yes));
         self.generate(session, CKM_AES_KEY_GEN, &attributes).expect("AES key")
     }
 
-    /// A secret that signs and derives. Its signatures could reveal derived keys, so a strict token refuses to make
-    /// one.
+    /// Generates a generic secret that can both sign and derive. Its MACs could reveal derived keys, so a strict token
+    /// rejects this.
     pub fn secret(&self, session: CK_SESSION_HANDLE) -> CK_OBJECT_HANDLE {
         let uses = [CKA_DERIVE, CKA_SIGN, CKA_VERIFY, CKA_EXTRACTABLE].map(yes);
         let attributes = [&uses[..], &[number(CKA_VALUE_LEN, 48)]].concat();
         self.generate(session, CKM_GENERIC_SECRET_KEY_GEN, &attributes).expect("secret")
     }
 
-    /// A secret that derives, and does nothing else.
+    /// Generates a generic secret that can only derive.
     pub fn root(&self, session: CK_SESSION_HANDLE) -> CK_OBJECT_HANDLE {
         let attributes = [yes(CKA_DERIVE), number(CKA_VALUE_LEN, 48)];
         self.generate(session, CKM_GENERIC_SECRET_KEY_GEN, &attributes).expect("a root key")
@@ -253,7 +253,7 @@ impl Module {
         self.generate_pair(session, CKM_RSA_PKCS_KEY_PAIR_GEN, &public, &private).expect("RSA pair")
     }
 
-    /// An RSA pair that also wraps and unwraps. Only a token with loosened rules makes one.
+    /// Generates an RSA key pair that can also wrap and unwrap, which requires a token with relaxed key rules.
     pub fn rsa_of_all_uses(&self, session: CK_SESSION_HANDLE) -> Pair {
         let public = [number(CKA_MODULUS_BITS, 2048), yes(CKA_WRAP), yes(CKA_VERIFY), yes(CKA_ENCRYPT)];
         let private = [CKA_UNWRAP, CKA_SIGN, CKA_SIGN_RECOVER, CKA_DECRYPT, CKA_EXTRACTABLE].map(yes);
@@ -312,7 +312,7 @@ impl Module {
         self.generate_pair(session, CKM_DH_PKCS_KEY_PAIR_GEN, &public, &private).expect("DH pair")
     }
 
-    /// A pair with this parameter set, for all uses that its type has.
+    /// Generates a key pair with this `CKA_PARAMETER_SET`, and all usages that its key type supports.
     pub fn of_set(&self, session: CK_SESSION_HANDLE, kind: CK_MECHANISM_TYPE, set: CK_ULONG) -> Pair {
         let public = [number(CKA_PARAMETER_SET, set)];
         self.generate_pair(session, kind, &public, &[yes(CKA_EXTRACTABLE)]).expect("a pair of a set")
@@ -329,7 +329,7 @@ pub const OWNER: CK_ATTRIBUTE_TYPE = CKA_VENDOR_DEFINED | 0x5352_0002;
 pub const SHARED_WITH: CK_ATTRIBUTE_TYPE = CKA_VENDOR_DEFINED | 0x5352_0003;
 pub const SUSPENDED: CK_ATTRIBUTE_TYPE = CKA_VENDOR_DEFINED | 0x5352_0010;
 
-/// Sets one attribute by C_SetAttributeValue, and returns the answer.
+/// Sets one attribute with C_SetAttributeValue, and returns the return code.
 pub fn set(
     module: &Module,
     session: CK_SESSION_HANDLE,
@@ -342,7 +342,7 @@ pub fn set(
     call!(module, C_SetAttributeValue, session, object, list.as_mut_ptr(), 1)
 }
 
-/// Makes an ECDSA signature with a P-256 key. Returns the first answer that is not CKR_OK, or CKR_OK.
+/// Signs with ECDSA and a P-256 key. Returns the first error code, or CKR_OK.
 pub fn sign(module: &Module, session: CK_SESSION_HANDLE, key: CK_OBJECT_HANDLE) -> CK_RV {
     let mut ecdsa = CK_MECHANISM { mechanism: CKM_ECDSA, pParameter: null_mut(), ulParameterLen: 0 };
     let begun = call!(module, C_SignInit, session, &mut ecdsa, key);

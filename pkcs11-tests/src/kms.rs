@@ -1,4 +1,5 @@
-//! AWS KMS as its external key store proxy meets it: signed requests over TLS, and the service that answers them.
+//! A mock of AWS KMS as a client of the external key store (XKS) proxy. It starts the proxy and sends it signed
+//! requests over TLS.
 //!
 //! Nothing here uses the code under test. The signatures, the integrity value and the additional data of AES-GCM are
 //! computed from the published specification of the API.
@@ -23,7 +24,7 @@ pub fn base64(bytes: &[u8]) -> String {
     STANDARD.encode(bytes)
 }
 
-/// The bytes of a field in base64. A field that is not there has none.
+/// Decodes a base64 field. A missing field yields no bytes.
 pub fn bytes(field: &Value) -> Vec<u8> {
     field.as_str().map_or_else(Vec::new, |text| STANDARD.decode(text).expect("base64"))
 }
@@ -33,8 +34,8 @@ pub fn integrity(additional: &[u8], metadata: &[u8], iv: &[u8], ciphertext: &[u8
     Sha256::digest([additional, metadata, iv, ciphertext, tag].concat()).to_vec()
 }
 
-/// What AES-GCM authenticates: the additional data and the metadata of the ciphertext, each after its length.
-/// `digested`: as AWS's sample proxy has it, with SHA-256 of the additional data in its place.
+/// Builds the AAD for AES-GCM: the additional data and the ciphertext metadata, each prefixed by its length. With
+/// `digested`, the additional data is replaced by its SHA-256, as in AWS's sample proxy.
 pub fn authenticated(additional: Option<&[u8]>, metadata: &[u8], digested: bool) -> Vec<u8> {
     let given = additional.unwrap_or_default();
     let inner = match additional {
@@ -45,7 +46,7 @@ pub fn authenticated(additional: Option<&[u8]>, metadata: &[u8], digested: bool)
     [&lengths.0[..], &inner, &lengths.1, metadata].concat()
 }
 
-/// A key store as KMS knows it.
+/// KMS's view of an external key store: its URI path and credentials.
 #[derive(Clone, Debug)]
 pub struct Store {
     /// Such as `/pay/kms/xks/v1`.
@@ -56,7 +57,7 @@ pub struct Store {
 }
 
 impl Store {
-    /// Reads the file for KMS's console.
+    /// Reads the configuration file that is meant for upload to the KMS console.
     pub fn read(file: &Path, region: &str) -> Store {
         let file: Value =
             serde_json::from_slice(&std::fs::read(file).expect("the console's file")).expect("JSON");
@@ -70,7 +71,7 @@ impl Store {
         }
     }
 
-    /// A request to a path below the store's, with the metadata that KMS sends and these other fields.
+    /// Builds a request to `path` under the store's URI path, with KMS's request metadata and the extra `fields`.
     pub fn request(&self, path: &str, operation: &str, fields: Value) -> Request {
         let mut body = json!({"requestMetadata": {
             "awsPrincipalArn": "arn:aws:iam::123456789012:user/Alice",
@@ -83,7 +84,7 @@ impl Store {
         Request::new(self, &format!("{}/{path}", self.path), &body)
     }
 
-    /// What a load balancer asks. It has no credentials.
+    /// Builds a load balancer's health check, which carries no credentials.
     pub fn ping(&self) -> Request {
         Request {
             method: "GET".into(),
@@ -102,7 +103,7 @@ impl Store {
         self.request(&format!("keys/{key}/metadata"), "CreateKey", json!({}))
     }
 
-    /// Asks for an integrity value, too, as KMS does.
+    /// Builds an encrypt request that also requests an integrity value, as KMS does.
     pub fn encrypt(&self, key: &str, plaintext: &[u8], additional: Option<&[u8]>) -> Request {
         let mut fields = json!({"plaintext": base64(plaintext), "encryptionAlgorithm": "AES_GCM",
             "ciphertextDataIntegrityValueAlgorithm": "SHA_256"});
@@ -112,7 +113,7 @@ impl Store {
         self.request(&format!("keys/{key}/encrypt"), "Encrypt", fields)
     }
 
-    /// Sends back what an encryption answered, as KMS does.
+    /// Builds a decrypt request from an encrypt response, as KMS does.
     pub fn decrypt(&self, key: &str, encrypted: &Value, additional: Option<&[u8]>) -> Request {
         let mut fields = json!({"encryptionAlgorithm": "AES_GCM"});
         for name in ["ciphertext", "initializationVector", "authenticationTag", "ciphertextMetadata"] {

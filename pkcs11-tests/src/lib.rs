@@ -1,6 +1,8 @@
-//! A PKCS#11 client for tests. It loads the built `.so` like any program, and returns what the module answered.
+//! The test harness: a PKCS#11 client that loads the built `.so` like any application, and returns the module's
+//! results.
 //!
-//! A process has only one module. So each test file is a process with a token of its own: see [`fixture`].
+//! A process has only one instance of the module, so each test file runs as a separate process with its own token: see
+//! [`fixture`].
 
 // `call!` puts its callers' expressions into an unsafe block, which saves this client much repetition.
 #![allow(clippy::macro_metavars_in_unsafe)]
@@ -36,10 +38,10 @@ use std::sync::OnceLock;
 
 pub const SO_PIN: &[u8] = b"officer-1";
 pub const PIN: &[u8] = b"user-1234";
-/// The flags of a session that may write.
+/// The flags of a read/write session.
 pub const RW: CK_FLAGS = CKF_SERIAL_SESSION | CKF_RW_SESSION;
 
-/// The error is what a call returned instead of CKR_OK.
+/// The result of a PKCS#11 call. The error is any return code other than CKR_OK.
 pub type Result<T> = std::result::Result<T, CK_RV>;
 
 pub fn check(code: CK_RV) -> Result<()> {
@@ -65,8 +67,9 @@ pub fn tool_path() -> PathBuf {
     if beside.is_file() { beside } else { target().join("debug/strongroom") }
 }
 
-/// Copies the command, to where others may run it. In another process: a thread of this one that starts a program
-/// meanwhile would keep the copy open for writing for a moment, and nobody could run it ("Text file busy").
+/// Copies the `strongroom` binary to a path where other users can run it. The copy is made by a subprocess: if another
+/// thread forked while this process had the file open for writing, executing it would briefly fail with "Text file
+/// busy".
 pub fn copy_tool(to: &Path) {
     let copied = Command::new("cp").arg(tool_path()).arg(to).status().expect("cp");
     assert!(copied.success(), "a copy of the command");
@@ -83,7 +86,7 @@ unsafe impl Send for Module {}
 // SAFETY: as above.
 unsafe impl Sync for Module {}
 
-/// Calls an entry of the module's 3.2 table; the answer is the CK_RV.
+/// Calls a function in the module's PKCS#11 3.2 function table, and evaluates to its CK_RV.
 #[macro_export]
 macro_rules! call {
     ($module:expr, $name:ident $(, $argument:expr)* $(,)?) => {
@@ -166,7 +169,7 @@ impl Module {
         check(call!(self, C_InitToken, 0, pin.as_ptr().cast_mut(), pin.len() as CK_ULONG, label.as_mut_ptr()))
     }
 
-    /// A new token with an officer and a user, who have [`SO_PIN`] and [`PIN`]; no session.
+    /// Initialises a token with an officer ([`SO_PIN`]) and a user ([`PIN`]). Leaves no session open.
     pub fn make_token(&self) {
         self.init_token(SO_PIN).expect("C_InitToken");
         let session = self.session(RW).expect("C_OpenSession");
@@ -175,7 +178,7 @@ impl Module {
         check(call!(self, C_CloseSession, session)).expect("C_CloseSession");
     }
 
-    /// A session with the user logged in.
+    /// Opens a session and logs the user in.
     pub fn user(&self) -> CK_SESSION_HANDLE {
         let session = self.session(RW).expect("C_OpenSession");
         self.login(session, CKU_USER, PIN).expect("user login");
@@ -205,13 +208,13 @@ impl Module {
     }
 }
 
-/// Bytes of memory that this process has in use.
+/// Returns this process's resident memory, in bytes.
 pub fn resident() -> usize {
     let pages = std::fs::read_to_string("/proc/self/statm").expect("statm");
     pages.split(' ').nth(1).and_then(|pages| pages.parse::<usize>().ok()).expect("a number") * 4096
 }
 
-/// A folder with a configuration of one slot whose passwords cost little.
+/// Creates a temporary directory with a one-slot configuration whose KDF parameters make password hashing fast.
 pub fn cheap_config() -> (tempfile::TempDir, PathBuf) {
     let folder = tempfile::tempdir().expect("temporary folder");
     let config = folder.path().join("config.toml");
@@ -236,8 +239,8 @@ pub const SWITCHES: [&str; 12] = [
     "unwrap_wrapping_keys",
 ];
 
-/// Turns switches on in a configuration like [`cheap_config`]. Appends `[slot.allow]` to the file, so options of the
-/// slot itself must stand there already.
+/// Enables switches in a configuration like [`cheap_config`]. It appends `[slot.allow]` to the file, so the slot's own
+/// options must be written first.
 pub fn allow(config: &std::path::Path, switches: &[&str]) {
     let mut text = std::fs::read_to_string(config).expect("configuration");
     text.push_str("[slot.allow]\n");
@@ -265,7 +268,7 @@ pub struct Fixture {
     pub module: Module,
     pub config: PathBuf,
     folder: tempfile::TempDir,
-    /// Keeps the user logged in while tests open and close sessions of their own.
+    /// Keeps the user logged in while tests open and close other sessions.
     pub session: CK_SESSION_HANDLE,
 }
 
@@ -296,18 +299,19 @@ impl Fixture {
 
 static FIXTURE: OnceLock<Fixture> = OnceLock::new();
 
-/// The one fixture of this process.
+/// Returns the process-wide fixture.
 pub fn fixture() -> &'static Fixture {
     FIXTURE.get_or_init(|| Fixture::new(&[]))
 }
 
-/// The one fixture of this process, with every rule against attacks loosened: for tests of what mechanisms do, and of
-/// programs that need it.
+/// Returns the process-wide fixture with all key protection rules relaxed. For tests of the mechanisms themselves, and
+/// of applications that need relaxed rules.
 pub fn loosened() -> &'static Fixture {
     FIXTURE.get_or_init(|| Fixture::new(&SWITCHES))
 }
 
-/// SoftHSM2's library. Writes its configuration to `softhsm2.conf` in the folder, where its tokens will lie, too.
+/// Returns the path of SoftHSM2's library. Writes its configuration to `softhsm2.conf` in the directory, which also
+/// stores its tokens.
 pub fn softhsm2(folder: &std::path::Path) -> &'static std::path::Path {
     let tokens = folder.join("softhsm");
     std::fs::create_dir(&tokens).expect("folder");
@@ -318,7 +322,7 @@ pub fn softhsm2(folder: &std::path::Path) -> &'static std::path::Path {
     library
 }
 
-/// Builds a program of `pkcs11-tests/c` against `include/pkcs11.h` into a folder.
+/// Compiles a program from `pkcs11-tests/c` against `include/pkcs11.h`, into the given directory.
 pub fn c_program(name: &str, folder: &std::path::Path) -> PathBuf {
     let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let program = folder.join(name);

@@ -1,7 +1,8 @@
-//! The connections between the members of etcd, with one wire for each direction in which one member calls another.
-//! Each member reaches the others through a proxy of its own, so the proxy knows who calls whom. etcd takes the proxy's
-//! address from its environment, but never uses a proxy for this machine's own addresses. So the members know each
-//! other by addresses that nobody has (TEST-NET-1).
+//! Fault injection for the peer connections between etcd members, with one link for each ordered pair of members.
+//!
+//! Each member reaches the others through its own HTTP proxy, so the proxy knows both ends of a connection. etcd takes
+//! the proxy's address from its environment, but never uses a proxy for local addresses. The members therefore
+//! advertise unassigned addresses (TEST-NET-1).
 
 use crate::wires::{Mine, Way, Wire};
 use std::io::{Read, Write};
@@ -12,7 +13,7 @@ use std::sync::Arc;
 pub const MEMBERS: usize = 3;
 const PORT: u16 = 2380;
 
-/// The address by which the others know a member.
+/// Returns the peer address that a member advertises.
 pub fn address(member: usize) -> String {
     format!("192.0.2.{}", member + 1)
 }
@@ -24,12 +25,12 @@ pub fn url(member: usize) -> String {
 pub struct Links {
     /// The port of each member's proxy.
     proxies: Vec<u16>,
-    /// The first index is the member that calls, the second the one that is called.
+    /// Indexed by the connecting member, then by the accepting member.
     wires: Vec<Vec<Arc<Wire>>>,
 }
 
 impl Links {
-    /// `ports`: where each member really listens for the others.
+    /// `ports` are the members' real peer listening ports.
     pub fn new(ports: &[u16], mine: &Arc<Mine>) -> Links {
         let wires = |_| ports.iter().map(|_| Arc::new(Wire::new(mine))).collect();
         let wires: Vec<Vec<Arc<Wire>>> = ports.iter().map(wires).collect();
@@ -47,12 +48,12 @@ impl Links {
         [&self.wires[one][other], &self.wires[other][one]]
     }
 
-    /// Cuts the connections between two members. Both notice.
+    /// Closes the connections between two members, so both see a disconnect.
     pub fn cut(&self, one: usize, other: usize) {
         self.between(one, other).iter().for_each(|wire| wire.cut());
     }
 
-    /// `to` receives nothing from `from` any more, whichever of them made the connection. Neither notices.
+    /// Silently blocks all traffic from `from` to `to`, whichever of them opened the connection.
     pub fn mute(&self, from: usize, to: usize) {
         let [called, was_called] = self.between(from, to);
         called.hold(Way::There);
@@ -87,7 +88,7 @@ fn proxy(wires: Vec<Arc<Wire>>, ports: Vec<u16>) -> u16 {
     port
 }
 
-/// The member that a CONNECT request asks for.
+/// Reads a CONNECT request and returns the member that it targets.
 fn called(near: &mut TcpStream) -> Option<usize> {
     let (mut request, mut byte) = (Vec::new(), [0]);
     // Reads to the request's last byte and no further: what follows is for the other end.

@@ -1,15 +1,15 @@
-//! The protocol between the library and `strongroom serve` (`src/client/protocol.rs`), and stand-ins for a service that
-//! speak it.
+//! A test implementation of the protocol between the library and `strongroom serve` (`src/client/protocol.rs`), and
+//! mock services that speak it.
 
 use std::io::{Read, Result, Write};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
-/// The version, and the number and the secret of an application.
+/// The length of the handshake message: the version, and an application's id and secret.
 pub const GREETING: usize = 25;
 
-/// Sends a message behind its length.
+/// Sends a length-prefixed message.
 pub fn send(mut stream: &UnixStream, message: &[u8]) -> Result<()> {
     stream.write_all(&[&(message.len() as u32).to_le_bytes(), message].concat())
 }
@@ -28,7 +28,7 @@ pub fn greeting(mut stream: &UnixStream) -> Result<Vec<u8>> {
     Ok(greeting)
 }
 
-/// Reads little-endian numbers and bytes behind their lengths.
+/// Reads little-endian integers and length-prefixed byte strings.
 pub struct Reader<'a>(pub &'a [u8]);
 
 impl Reader<'_> {
@@ -52,7 +52,7 @@ impl Reader<'_> {
     }
 }
 
-/// A call, with the client's memory: its address, its length, and its content if the function reads it.
+/// A decoded call. Each region of client memory has an address, a length and, if the function reads it, its content.
 #[derive(Debug, PartialEq)]
 pub struct Call {
     pub name: String,
@@ -70,20 +70,20 @@ impl Call {
             let content = is_read.then(|| reader.bytes());
             (address, content.as_ref().map_or_else(|| reader.count(), Vec::len), content)
         });
-        // An idempotency key and the request for a trailer are no memory of the program.
+        // Skip the idempotency key and the trailer request, which use pseudo-addresses and are not application memory.
         let memory = memory.filter(|(address, ..)| *address < u64::MAX - 47).collect();
         Call { name, words, memory }
     }
 }
 
-/// The return value of a call, and what it wrote where.
+/// Decodes a response into its return value and its writes to client memory (address and bytes).
 pub fn results(answer: &[u8]) -> (u64, Vec<(u64, Vec<u8>)>) {
     let mut reader = Reader(answer);
     let code = reader.word();
     (code, (0..reader.count()).map(|_| (reader.word(), reader.bytes())).collect())
 }
 
-/// An answer with this return value, which writes these bytes to these places.
+/// Encodes a response with this return value and these writes to client memory.
 pub fn answer(code: u64, written: &[(u64, Vec<u8>)]) -> Vec<u8> {
     let mut answer = [&code.to_le_bytes()[..], &(written.len() as u32).to_le_bytes()].concat();
     for (address, bytes) in written {
@@ -94,12 +94,12 @@ pub fn answer(code: u64, written: &[(u64, Vec<u8>)]) -> Vec<u8> {
     answer
 }
 
-/// Passes what a stand-in gets on to a service. Returns what that answers.
+/// Returns a handler for a mock service that forwards each message to the real service and returns its response.
 pub fn passing(socket: PathBuf) -> impl FnMut(&[u8]) -> Vec<u8> + Send + 'static {
     let mut service = None;
     move |message| {
         if message.len() == GREETING && message[0] == 0x81 {
-            // Before the last connection ends, and the application with it.
+            // Connect before dropping the previous connection, whose closing would end the application.
             let next = UnixStream::connect(&socket).expect("the service");
             (&next).write_all(message).expect("a greeting");
             let answer = greeting(&next).expect("a greeting");
@@ -111,7 +111,8 @@ pub fn passing(socket: PathBuf) -> impl FnMut(&[u8]) -> Vec<u8> + Send + 'static
     }
 }
 
-/// Stands in for a service at this socket: `answer` gets the greetings and messages of all connections that say something.
+/// Starts a mock service on `socket`. `handler` receives the greetings and messages of all connections, and returns the
+/// responses.
 pub fn stand_in(socket: &Path, answer: impl FnMut(&[u8]) -> Vec<u8> + Send + 'static) {
     let listener = UnixListener::bind(socket).expect("a socket");
     let answer = Arc::new(Mutex::new(answer));
@@ -120,11 +121,11 @@ pub fn stand_in(socket: &Path, answer: impl FnMut(&[u8]) -> Vec<u8> + Send + 'st
             let (mut stream, answer) = (stream.expect("a connection"), Arc::clone(&answer));
             let answer = move |message: &[u8]| answer.lock().expect("an answer")(message);
             std::thread::spawn(move || {
-                // Connections that only look if there is a service say nothing.
+                // Connections that only probe for the service send nothing.
                 let Ok(theirs) = greeting(&stream) else { return };
                 stream.write_all(&answer(&theirs)).expect("a greeting");
                 while let Ok(message) = receive(&stream) {
-                    // A program that ends does not wait.
+                    // An exiting application does not wait for the response.
                     if send(&stream, &answer(&message)).is_err() {
                         return;
                     }

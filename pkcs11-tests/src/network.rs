@@ -1,4 +1,5 @@
-//! Hosts that listen for other machines, and machines that are their clients. Each host has an address of its own on loopback.
+//! Test helpers for network access: hosts that accept remote clients, and the enrolment of those clients. Each host has
+//! its own loopback address.
 
 use crate::service::{Service, command};
 use crate::{Module, PIN, SO_PIN, module_path};
@@ -10,7 +11,8 @@ use std::process::{Command, Output};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 
-/// An address that no other test has. Its port is below those that the system gives away, so it is still free after a restart.
+/// Returns an address that no other test uses. Its port is below the ephemeral range, so it is still free after a
+/// restart.
 pub fn address() -> String {
     static COUNT: AtomicU32 = AtomicU32::new(0);
     let (count, process) = (COUNT.fetch_add(1, Ordering::Relaxed), std::process::id());
@@ -18,12 +20,12 @@ pub fn address() -> String {
     format!("127.{}.{middle}.{low}:{}", 64 + high, 20_000 + count)
 }
 
-/// Waits until something is true.
+/// Polls until the condition holds. Panics after 30 seconds.
 pub fn soon(what: &str, mut is_true: impl FnMut() -> bool) {
     crate::kms::soon(what, || is_true().then_some(()));
 }
 
-/// The command with this configuration, and the passwords of the tests' officer and user.
+/// Builds a `strongroom` command with this configuration and the test officer's and user's passwords.
 pub fn strongroom(config: &Path, words: &[&str]) -> Command {
     let text = |pin| std::str::from_utf8(pin).expect("text");
     let mut strongroom = Command::new(command());
@@ -36,21 +38,21 @@ fn words_of(ran: &Output) -> String {
     String::from_utf8_lossy(&[&ran.stdout[..], &ran.stderr].concat()).into_owned()
 }
 
-/// The data in the answer of a command that must succeed.
+/// Runs a command that must succeed, and returns the `data` field of its JSON output.
 pub fn answer(config: &Path, words: &[&str]) -> Value {
     let ran = strongroom(config, words).arg("--json").output().expect("strongroom");
     assert!(ran.status.success(), "{words:?}: {}", words_of(&ran));
     serde_json::from_slice::<Value>(&ran.stdout).expect("JSON")["data"].take()
 }
 
-/// What a command says that must fail.
+/// Runs a command that must fail, and returns its output.
 pub fn refusal(config: &Path, words: &[&str]) -> String {
     let ran = strongroom(config, words).output().expect("strongroom");
     assert!(!ran.status.success(), "{words:?}: {}", words_of(&ran));
     words_of(&ran)
 }
 
-/// `strongroom serve --listen`. Several may have the same token's file.
+/// A `strongroom serve --listen` process. Several may share one token file.
 pub struct Host {
     pub config: PathBuf,
     pub address: String,
@@ -72,7 +74,7 @@ impl Host {
         self.service = None;
     }
 
-    /// Kills it if it runs, and starts it with these environment variables.
+    /// Kills the service if it is running, and starts it with these environment variables.
     pub fn restart(&mut self, environment: &[(String, String)]) {
         self.kill();
         self.service = Some(Service::listening(&self.config, (&self.socket(), &self.address), environment));
@@ -82,7 +84,7 @@ impl Host {
         self.service.as_ref().expect("it runs")
     }
 
-    /// A command for the service's socket.
+    /// Runs a `serve` subcommand against this service's socket.
     pub fn serve(&self, words: &[&str]) -> Value {
         answer(
             &self.config,
@@ -95,7 +97,7 @@ impl Host {
         self.serve(&["status"])["clients"].as_array().expect("rows").clone()
     }
 
-    /// How many calls it answered over them.
+    /// Returns the number of calls served over its current connections.
     pub fn calls(&self) -> u64 {
         self.connections().iter().filter_map(|row| row["calls"].as_u64()).sum()
     }
@@ -105,7 +107,7 @@ impl Host {
     }
 }
 
-/// The network before a host.
+/// A TCP proxy in front of a host, which records traffic and can drop responses.
 pub struct Tap {
     pub address: String,
     state: Arc<Mutex<Tapped>>,
@@ -115,7 +117,7 @@ pub struct Tap {
 struct Tapped {
     heard: Vec<u8>,
     connections: usize,
-    /// So many of the first connections lose the host's answers.
+    /// Responses are dropped on connections whose index is below this.
     deaf: usize,
 }
 
@@ -141,7 +143,7 @@ impl Tap {
         self.state.lock().expect("the tap").heard.clone()
     }
 
-    /// From now on, the connections that there are lose all answers. New ones work.
+    /// Drops all further responses on existing connections. New connections work.
     pub fn lose_answers(&self) {
         let mut state = self.state.lock().expect("the tap");
         state.deaf = state.connections;
@@ -162,13 +164,14 @@ fn pass(mut from: TcpStream, mut to: TcpStream, number: usize, state: Arc<Mutex<
     });
 }
 
-/// The line for a new client of the token with this configuration. `more`: further words for `serve enroll`.
+/// Returns the enrolment string for a new client of the token in `config`. `more` holds extra arguments for `serve
+/// enroll`.
 pub fn invite(config: &Path, name: &str, addresses: &[&str], more: &[&str]) -> String {
     let line = answer(config, &[&["serve", "enroll", name, "--hosts", &addresses.join(",")], more].concat());
     line["line"].as_str().expect("a line").to_owned()
 }
 
-/// Makes a client of these hosts, the first of which invites it. Returns its configuration.
+/// Enrols a client of these hosts, invited by the first one. Returns the client's configuration path.
 pub fn enroll(hosts: &[&Host], name: &str, more: &[&str]) -> PathBuf {
     let addresses: Vec<&str> = hosts.iter().map(|host| &*host.address).collect();
     let config = hosts[0].config.with_file_name(name).join("config.toml");
@@ -176,7 +179,7 @@ pub fn enroll(hosts: &[&Host], name: &str, more: &[&str]) -> PathBuf {
     config
 }
 
-/// Another copy of the library, as a program on a client has it.
+/// Loads and initialises a separate copy of the library, to act as an application on a client machine.
 pub fn program(client: &Path) -> Module {
     static COUNT: AtomicU32 = AtomicU32::new(0);
     let copy = client.with_file_name(format!("library-{}.so", COUNT.fetch_add(1, Ordering::Relaxed)));

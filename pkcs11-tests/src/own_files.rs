@@ -1,4 +1,4 @@
-//! What a daemon does at its start: it closes descriptors that it did not open, and files of its own get their numbers.
+//! Simulates a daemon that closes file descriptors it did not open, and then reuses their numbers for its own files.
 
 use std::fs::File;
 use std::io::{Seek, Write};
@@ -7,13 +7,13 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 
 const CONTENT: &[u8] = &[b'A'; 200_000];
 
-/// The program's files, each with its inode. They stay open until the process ends.
+/// The application's files, each with its inode. They stay open until the process exits.
 #[derive(Default)]
 pub struct OwnFiles(Vec<(&'static File, u64)>);
 
 impl OwnFiles {
-    /// Puts a new, locked file in place of each descriptor whose path has this ending, or of `all` but the standard
-    /// streams. Returns how many there were.
+    /// Replaces each descriptor whose path ends in `ending` with a new, locked file. `all` matches every descriptor
+    /// except the standard streams. Returns the number replaced.
     pub fn replace_descriptors(&mut self, ending: &str) -> usize {
         let listed: Vec<_> = std::fs::read_dir("/proc/self/fd").expect("descriptors").flatten().collect();
         let listed: Vec<_> = listed.into_iter().map(|entry| entry.path()).collect();
@@ -28,7 +28,7 @@ impl OwnFiles {
         for &number in &numbers {
             let mut new = tempfile::tempfile().expect("a file");
             new.write_all(CONTENT).expect("its content");
-            // SAFETY: only numbers. Taking the descriptor from its owner is the mistake that is played here.
+            // SAFETY: `dup2` takes only integers. Stealing the descriptor from its owner is the bug being simulated.
             let file = unsafe {
                 assert_eq!(libc::dup2(new.as_raw_fd(), number), number);
                 File::from_raw_fd(number)
@@ -55,7 +55,7 @@ impl OwnFiles {
     }
 }
 
-/// Sets a write lock on the whole file, or asks which lock is there. Returns kind, start and length.
+/// Sets a write lock on the whole file, or queries the existing lock. Returns its type, start and length.
 fn whole_file_lock(file: &File, command: i32) -> (i32, i64, i64) {
     let mut lock = libc::flock { l_type: libc::F_WRLCK as i16, l_whence: 0, l_start: 0, l_len: 0, l_pid: 0 };
     // SAFETY: an open file, and a structure that these commands read and write.

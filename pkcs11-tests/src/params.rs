@@ -12,14 +12,14 @@ use std::collections::BTreeMap;
 use std::ptr::{from_ref, null_mut};
 use std::sync::Mutex;
 
-/// The address and size of all parts of parameters, for tests that take parameters apart.
+/// The address and size of every buffer in a mechanism parameter, for tests that follow a parameter's pointers.
 static PARTS: Mutex<BTreeMap<usize, usize>> = Mutex::new(BTreeMap::new());
 
 pub fn remember(address: usize, size: usize) {
     PARTS.lock().expect("never poisoned").insert(address, size);
 }
 
-/// The size of a part of some parameter.
+/// Returns the size of the parameter buffer at `address`.
 pub fn size_at(address: usize) -> Option<usize> {
     PARTS.lock().expect("never poisoned").get(&address).copied()
 }
@@ -39,7 +39,7 @@ fn without(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
     CK_MECHANISM { mechanism: kind, pParameter: null_mut(), ulParameterLen: 0 }
 }
 
-/// ML-DSA over a representative (`include/strongroom.h`).
+/// ML-DSA over an externally computed message representative, mu (`include/strongroom.h`).
 pub const ML_DSA_MU: CK_MECHANISM_TYPE = CKM_VENDOR_DEFINED | 0x5352_0001;
 
 /// CCM for `length` bytes of data.
@@ -77,7 +77,7 @@ pub fn of_any(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
     }
 }
 
-/// P-256's own point, uncompressed.
+/// The base point of P-256, uncompressed.
 const GENERATOR: &[u8] = b"\x04\
     \x6b\x17\xd1\xf2\xe1\x2c\x42\x47\xf8\xbc\xe6\xe5\x63\xa4\x40\xf2\
     \x77\x03\x7d\x81\x2d\xeb\x33\xa0\xf4\xa1\x39\x45\xd8\x98\xc2\x96\

@@ -1,17 +1,18 @@
-//! A second process for a test. It is the test program itself, started for one of its ignored tests, which reads lines
-//! and answers each with one word.
+//! Helper subprocesses for tests. A helper is the test binary itself, running one ignored test that reads request lines
+//! and responds to each with one word.
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Stdio};
 
-/// A process that plays a role. It is killed at the latest when this is dropped.
+/// A helper subprocess. It is killed on drop if it is still running.
 pub struct Role {
     child: Child,
     answers: BufReader<ChildStdout>,
 }
 
-/// Called by the ignored test. Reports that it is ready, and answers until its input ends.
+/// The subprocess's main loop, called by the ignored test. Reports that it is ready, then handles requests until stdin
+/// closes.
 pub fn play(mut answer: impl FnMut(&str, &str) -> String) {
     println!("ready");
     for line in std::io::stdin().lines() {
@@ -27,7 +28,7 @@ impl Role {
         Role::start_with(config, name, &[])
     }
 
-    /// As [`Role::start`], with these variables.
+    /// Like [`Role::start`], with these environment variables.
     pub fn start_with(config: &Path, name: &str, environment: &[(String, String)]) -> Role {
         let mut child = Command::new(std::env::current_exe().expect("this program"))
             .args(["--exact", name, "--ignored", "--nocapture", "--test-threads=1"])
@@ -43,13 +44,13 @@ impl Role {
         role
     }
 
-    /// Asks without waiting for the answer.
+    /// Sends a request without waiting for the response.
     pub fn begin(&mut self, words: &str) {
         let input = self.child.stdin.as_mut().expect("stdin");
         writeln!(input, "{words}").expect("ask");
     }
 
-    /// The next answer.
+    /// Reads the next response.
     pub fn answer(&mut self) -> String {
         let mut line = String::new();
         assert_ne!(self.answers.read_line(&mut line).expect("answer"), 0, "the process ended");
@@ -61,7 +62,7 @@ impl Role {
         self.answer()
     }
 
-    /// Asks for a number.
+    /// Sends a request and parses the response as a number.
     pub fn number(&mut self, words: &str) -> u64 {
         self.ask(words).parse().expect("a number")
     }
@@ -70,12 +71,12 @@ impl Role {
         self.child.id()
     }
 
-    /// Kills it, as `kill -9` does.
+    /// Kills the subprocess with SIGKILL.
     pub fn kill(self) {
         drop(self);
     }
 
-    /// Lets it end by itself.
+    /// Closes the subprocess's stdin, and asserts that it exits successfully.
     pub fn end(mut self) {
         drop(self.child.stdin.take());
         std::io::copy(&mut self.answers, &mut std::io::sink()).expect("the rest");
@@ -85,7 +86,7 @@ impl Role {
 
 impl Drop for Role {
     fn drop(&mut self) {
-        // If it ended by itself, it would complain that nobody reads its last lines.
+        // Kill it: during a normal exit it would report a broken pipe for its last lines of output.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }

@@ -1,5 +1,5 @@
-//! `strongroom serve` for a test's token. With the variable `THROUGH_SERVICE`, the suites that need no files of the token
-//! reach it in this way (`ci/suites service`).
+//! Runs `strongroom serve` for a test's token. If the environment variable `THROUGH_SERVICE` is set, the suites that do
+//! not need the token's files access it through the service (`ci/suites service`).
 
 use crate::module_path;
 use crate::network::{self, Host};
@@ -8,12 +8,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// Tells if the tests' token is at a service.
+/// Returns whether the tests should access their token through a service.
 pub fn wanted() -> bool {
     std::env::var_os("THROUGH_SERVICE").is_some()
 }
 
-/// The command beside the module.
+/// Returns the path of the `strongroom` binary next to the module.
 pub fn command() -> PathBuf {
     module_path().with_file_name("strongroom")
 }
@@ -28,25 +28,26 @@ pub fn unprivileged(program: impl AsRef<std::ffi::OsStr>) -> Command {
     command
 }
 
-/// Whether an [`unprivileged`] process of this account can open the memory of this one.
+/// Returns whether an [`unprivileged`] process of the same account can open the memory of the process with this id.
 pub fn is_memory_readable(process: u32) -> bool {
     let mut shell = unprivileged("sh");
     shell.args(["-c", &format!("exec 3</proc/{process}/mem")]).stderr(Stdio::null());
     shell.status().expect("setpriv").success()
 }
 
-/// Tells if the tests are a client of two hosts (`THROUGH_SERVICE=tls`).
+/// Returns whether the tests run as a TLS client of two hosts (`THROUGH_SERVICE=tls`).
 pub fn is_over_tls() -> bool {
     std::env::var_os("THROUGH_SERVICE").is_some_and(|way| way == "tls")
 }
 
-/// Starts a service with this configuration, which ends with this process. Returns a configuration of a slot there.
+/// Starts a service that runs until this process exits. Returns a client configuration for it.
 pub fn start(config: &Path) -> PathBuf {
     start_for_good(config, &socket(config), &[]);
     client(config, &socket(config))
 }
 
-/// Starts two services for other machines, which end with this process. Returns the configuration of a client.
+/// Starts two services that accept remote clients and run until this process exits. Returns an enrolled client's
+/// configuration.
 pub fn start_hosts(config: &Path) -> PathBuf {
     let hosts =
         [(); 2].map(|()| Host { config: config.to_owned(), address: network::address(), service: None });
@@ -60,7 +61,7 @@ pub fn start_hosts(config: &Path) -> PathBuf {
 }
 
 fn start_for_good(config: &Path, socket: &Path, more: &[&str]) {
-    // The shell's input ends with this process, whatever ends that.
+    // The shell's stdin closes when this process exits for any reason, and the shell then kills the service.
     let mut shell = Command::new("sh");
     shell.args(["-c", r#""$@" & read -r _; kill $!"#, "sh"]).arg(command()).arg("--config").arg(config);
     shell.args(["serve", "--socket"]).arg(socket).args(more).stdin(Stdio::piped()).stderr(Stdio::null());
@@ -76,7 +77,7 @@ pub fn socket(config: &Path) -> PathBuf {
     config.with_file_name("socket")
 }
 
-/// A configuration of a slot at the service with this one, which is waited for.
+/// Waits until the service accepts connections, then writes a client configuration for it and returns its path.
 fn client(config: &Path, socket: &Path) -> PathBuf {
     let client = config.with_file_name("client.toml");
     let start = Instant::now();
@@ -89,10 +90,10 @@ fn client(config: &Path, socket: &Path) -> PathBuf {
     client
 }
 
-/// A service that a test may kill. It ends with this value.
+/// A service process that a test may kill. It is killed on drop.
 pub struct Service {
     child: Child,
-    /// The configuration of a slot there.
+    /// The client configuration for this service.
     pub client: PathBuf,
 }
 
@@ -101,14 +102,14 @@ impl Service {
         Service::start_with(config, &[])
     }
 
-    /// With these environment variables.
+    /// Starts the service with these environment variables.
     pub fn start_with(config: &Path, environment: &[(String, String)]) -> Service {
         let mut command = Command::new(command());
         command.envs(environment.iter().cloned());
         Service::start_by(command, config, &socket(config), &[])
     }
 
-    /// With a socket of its own, and an address for other machines.
+    /// Starts the service on the given socket, and on a network address for remote clients.
     pub fn listening(
         config: &Path,
         (socket, address): (&Path, &str),
@@ -121,14 +122,14 @@ impl Service {
         service
     }
 
-    /// As in a container: the service sees no processes but its own. Needs root.
+    /// Starts the service in a new PID namespace, as in a container. Needs root.
     pub fn start_apart(config: &Path) -> Service {
         let mut unshare = Command::new("unshare");
         unshare.args(["--pid", "--fork", "--mount-proc", "--kill-child"]).arg(command());
         Service::start_by(unshare, config, &socket(config), &[])
     }
 
-    /// `command` is `strongroom`, perhaps behind a program that starts it. Standard error is discarded.
+    /// Starts the service with `command`, which is `strongroom` or a wrapper that runs it. Standard error is discarded.
     pub fn start_by(mut command: Command, config: &Path, socket: &Path, more: &[&str]) -> Service {
         command.arg("--config").arg(config).args(["serve", "--socket"]).arg(socket).args(more);
         let child = command.stderr(Stdio::null()).spawn().expect("a service");
@@ -142,7 +143,7 @@ impl Service {
     }
 
     pub fn signal(&self, number: i32) {
-        // SAFETY: a signal to a child of ours that was not waited for.
+        // SAFETY: the target is our own child, which has not been reaped.
         assert_eq!(unsafe { libc::kill(self.child.id() as i32, number) }, 0);
     }
 
@@ -151,7 +152,7 @@ impl Service {
         self.child.wait().expect("its end");
     }
 
-    /// Stops the service as it is, and waits until none of its threads runs.
+    /// Freezes the service with SIGSTOP, and waits until all its threads have stopped.
     pub fn hang(&self) {
         self.signal(libc::SIGSTOP);
         let tasks = format!("/proc/{}/task", self.child.id());
@@ -164,23 +165,23 @@ impl Service {
         }
     }
 
-    /// How much memory the service has now, in bytes.
+    /// Returns the service's resident memory, in bytes.
     pub fn resident(&self) -> usize {
         self.pages(1) * 4096
     }
 
-    /// A field of the kernel's table of the service's memory.
+    /// Returns a field of the service's `/proc/PID/statm`, in pages.
     fn pages(&self, field: usize) -> usize {
         let pages = std::fs::read_to_string(format!("/proc/{}/statm", self.child.id())).expect("statm");
         pages.split(' ').nth(field).and_then(|pages| pages.parse().ok()).expect("a number")
     }
 
-    /// From now on, the service may take this much more memory.
+    /// Limits the service's address space to its current size plus `bytes`.
     pub fn leave_memory(&self, bytes: u64) {
         let process = self.child.id();
         let used = self.pages(0) as u64 * 4096;
         let most = libc::rlimit { rlim_cur: used + bytes, rlim_max: libc::RLIM_INFINITY };
-        // SAFETY: a limit for a child of ours that was not waited for.
+        // SAFETY: sets a limit on our own child, which has not been reaped.
         let set = unsafe { libc::prlimit(process as i32, libc::RLIMIT_AS, &most, std::ptr::null_mut()) };
         assert_eq!(set, 0);
     }

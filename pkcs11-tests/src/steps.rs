@@ -1,13 +1,14 @@
-//! Uses `c/steps.c`, which counts what a process does to the files of a folder. At a chosen step it strikes: it kills
-//! the process, tears a write in two, or lets the disk be full.
+//! File system fault injection with the preloaded library `c/steps.c`. It counts a process's file operations (steps) in
+//! a directory, and at a chosen step kills the process, tears a write, or simulates a full disk.
 
 use std::ffi::CString;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// The first step that this run strikes, and the distance to the next one. The first one changes each day, so that all
-/// steps have their turn. The environment variable STEPS sets it to a number, or strikes `all` steps (`ci/soak`).
+/// Returns the first step at which this run injects a fault, and the stride to the next. The first step changes daily,
+/// so that all steps are covered over time. The environment variable `STEPS` fixes it to a number, or selects `all`
+/// steps (`ci/soak`).
 pub fn first_and_pace(pace: usize) -> (usize, usize) {
     let day = || SystemTime::now().duration_since(UNIX_EPOCH).expect("a clock").as_secs() as usize / 86_400;
     match std::env::var("STEPS").as_deref() {
@@ -17,7 +18,7 @@ pub fn first_and_pace(pace: usize) -> (usize, usize) {
     }
 }
 
-/// The strikes that this run does: every third one, or as STEPS says.
+/// Selects the faults for this run: every third one, or as set by `STEPS`.
 pub fn chosen<T>(strikes: impl IntoIterator<Item = T>) -> Vec<T> {
     let (first, pace) = first_and_pace(3);
     strikes.into_iter().skip(first - 1).step_by(pace).collect()
@@ -42,7 +43,8 @@ pub fn preloaded(folder: &Path, name: &str) -> PathBuf {
     preloaded
 }
 
-/// The environment that makes a process count its steps in a folder, and strike at step `step` as `mode` says.
+/// Returns the environment that makes a process count its file operations in a directory, and inject the fault `mode`
+/// at `step`.
 pub fn environment(library: &Path, folder: &Path, mode: &str, step: usize) -> Vec<(String, String)> {
     let text = |path: &Path| path.to_str().expect("path").to_owned();
     let value = |name: &str, value: String| (name.to_owned(), value);
@@ -57,14 +59,14 @@ pub fn environment(library: &Path, folder: &Path, mode: &str, step: usize) -> Ve
 /// A function of the preloaded library.
 fn entry<T: Copy>(name: &str) -> T {
     let name = CString::new(name).expect("name");
-    // SAFETY: asks the loader for a name.
+    // SAFETY: `name` is a valid C string.
     let found = unsafe { libc::dlsym(libc::RTLD_DEFAULT, name.as_ptr()) };
     assert!(!found.is_null(), "c/steps.c is not preloaded");
     // SAFETY: the caller names the function's type.
     unsafe { std::mem::transmute_copy(&found) }
 }
 
-/// From here on, this process's steps count. At step `step` it is struck as `mode` says.
+/// Starts counting this process's file operations, and injects the fault `mode` at `step`.
 pub fn arm(mode: &str, step: i64) {
     let mode = CString::new(mode).expect("mode");
     let arm: unsafe extern "C" fn(*const libc::c_char, libc::c_long) = entry("steps_arm");

@@ -64,7 +64,7 @@ pub fn key_block(
     )
 }
 
-/// Places for the results of a key block, with IVs of at most 64 bytes.
+/// Allocates the output buffers for a key block, with IVs of up to 64 bytes.
 pub fn places() -> *mut CK_SSL3_KEY_MAT_OUT {
     kept(&[CK_SSL3_KEY_MAT_OUT {
         pIVClient: kept(&[0; 64]),
@@ -73,12 +73,12 @@ pub fn places() -> *mut CK_SSL3_KEY_MAT_OUT {
     }])
 }
 
-/// A key exported from TLS for another protocol. `context`: `None` for an export without one.
+/// Builds the mechanism that exports keying material from TLS. `context` is `None` for an export without context.
 pub fn export(kind: CK_MECHANISM_TYPE, label: &[u8], context: Option<&[u8]>) -> CK_MECHANISM {
     export_with(kind, label, (&[1; 32], &[2; 32]), context)
 }
 
-/// A key exported from TLS, with these random values of client and server.
+/// Like `export`, with these client and server random values.
 pub fn export_with(
     kind: CK_MECHANISM_TYPE,
     label: &[u8],
@@ -92,7 +92,7 @@ pub fn export_with(
             pLabel: kept(label),
             ulLabelLength: label.len() as CK_ULONG,
             RandomInfo: randoms(client, server),
-            // An empty context has an address, too.
+            // An empty context still needs a non-NULL pointer.
             pContextData: context.map_or(null_mut(), |context| kept(&[context, &[0]].concat())),
             ulContextDataLength: context.map_or(0, |context| context.len() as CK_ULONG),
         },

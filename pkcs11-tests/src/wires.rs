@@ -1,6 +1,6 @@
-//! TCP connections that tests can cut, hold in one direction and slow down. They lie between a host and etcd, and
-//! between the members of etcd. They count the words that pass, which are the pieces of data as they arrive, and can
-//! kill a process before a chosen word.
+//! Fault-injecting TCP proxies, whose connections tests can cut, block in one direction or slow down. They sit between
+//! a host and etcd, and between etcd members. They also count the forwarded chunks (the data of one read each), and can
+//! kill a process just before a chosen chunk.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -14,17 +14,17 @@ use std::time::{Duration, Instant};
 pub enum Way {
     /// Requests, to etcd.
     There,
-    /// Answers, from etcd.
+    /// Responses, from etcd.
     Back,
 }
 
-/// One host's connections to etcd.
+/// The proxies for one host's connections to etcd.
 pub struct Wires {
     pub ports: Vec<u16>,
     wire: Arc<Wire>,
 }
 
-/// All connections between two ends.
+/// All connections between two endpoints, and the faults that apply to them.
 #[derive(Default)]
 pub struct Wire {
     cut: AtomicBool,
@@ -36,24 +36,24 @@ pub struct Wire {
     mine: Arc<Mine>,
 }
 
-/// Counts the words that pass over all wires that share it. Kills a process before the chosen word passes.
+/// Counts the chunks on all links that share it, and kills a process just before a chosen chunk is forwarded.
 #[derive(Default)]
 pub struct Mine {
     passed: AtomicI64,
-    /// The number of that word; 0: none.
+    /// The number of the chunk that triggers the kill, or 0 for none.
     wanted: AtomicI64,
     victim: AtomicI32,
 }
 
 impl Mine {
-    /// Begins to count words. `victim` is killed before word number `word` passes.
+    /// Resets the count, and arranges to kill `victim` just before the chunk with the given number is forwarded.
     pub fn lay(&self, victim: u32, word: i64) {
         self.victim.store(victim as i32, Ordering::Release);
         self.wanted.store(word, Ordering::Release);
         self.passed.store(0, Ordering::Release);
     }
 
-    /// Ends that, and returns how many words passed.
+    /// Disarms the trigger, and returns the number of chunks forwarded.
     pub fn clear(&self) -> i64 {
         self.wanted.store(0, Ordering::Release);
         self.passed.load(Ordering::Acquire)
@@ -62,14 +62,14 @@ impl Mine {
     fn step(&self) {
         let word = self.passed.fetch_add(1, Ordering::AcqRel) + 1;
         if self.wanted.load(Ordering::Acquire) == word {
-            // SAFETY: a signal to a child of the test's, which was not waited for while the mine lies.
+            // SAFETY: the target is a child of the test, which is not reaped while the trigger is armed.
             unsafe { libc::kill(self.victim.load(Ordering::Acquire), libc::SIGKILL) };
         }
     }
 }
 
 impl Wires {
-    /// Connects to these ports of this machine. `mine` counts the words.
+    /// Starts a proxy for each of these local ports. `trigger` counts the chunks.
     pub fn new(to: &[u16], mine: &Arc<Mine>) -> Wires {
         let mut wires = Wires { ports: Vec::new(), wire: Arc::new(Wire::new(mine)) };
         for port in to.iter().copied() {
@@ -94,7 +94,7 @@ impl std::ops::Deref for Wires {
 }
 
 impl Wire {
-    /// `mine` counts the words.
+    /// Creates a link whose chunks are counted by `trigger`.
     pub fn new(mine: &Arc<Mine>) -> Wire {
         Wire { mine: Arc::clone(mine), ..Wire::default() }
     }
@@ -111,22 +111,22 @@ impl Wire {
         }
     }
 
-    /// Holds all words in this direction. Neither end notices.
+    /// Holds back all data in this direction, without closing the connections.
     pub fn hold(&self, way: Way) {
         self.held[way as usize].store(true, Ordering::Release);
     }
 
-    /// Delays every word by this time, in each direction.
+    /// Delays every chunk by this time, in each direction.
     pub fn slow(&self, delay: Duration) {
         self.delay_ms.store(delay.as_millis() as u64, Ordering::Release);
     }
 
-    /// Limits each direction of each connection to so many bytes a second.
+    /// Limits each direction of each connection to `bytes` per second.
     pub fn pace(&self, bytes: usize) {
         self.pace.store(bytes, Ordering::Release);
     }
 
-    /// Ends all of that. Words that were held arrive now.
+    /// Removes all faults. Data that was held back is now delivered.
     pub fn mend(&self) {
         self.cut.store(false, Ordering::Release);
         self.held.iter().for_each(|held| held.store(false, Ordering::Release));
@@ -134,7 +134,7 @@ impl Wire {
         self.pace(0);
     }
 
-    /// Connects a caller to a port of this machine, unless the wire is cut.
+    /// Forwards a client's connection to a local port, unless the link is cut.
     pub fn join(self: &Arc<Self>, near: TcpStream, port: u16) {
         if self.cut.load(Ordering::Acquire) {
             return;
@@ -148,7 +148,7 @@ impl Wire {
         let ends = || [&near, &far].map(|end| end.try_clone().expect("socket"));
         self.open.lock().expect("list").extend(ends());
         if self.cut.load(Ordering::Acquire) {
-            // Cut while it was being made.
+            // The link was cut while the connection was being set up.
             return self.hang_up();
         }
         for way in [Way::There, Way::Back] {

@@ -1,4 +1,5 @@
-//! Return codes, lengths and the end of operations are as PKCS#11 3.2 says, wherever a program would notice.
+//! Checks that return codes, output lengths and the termination of operations follow PKCS#11 3.2, wherever an
+//! application could notice.
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{Attribute, ED25519, P256, Pair, X25519, bytes, number, template, yes};
@@ -10,7 +11,7 @@ fn start() -> (&'static Fixture, CK_SESSION_HANDLE) {
     (fixture(), fixture().open())
 }
 
-/// A key pair whose private half asks for the password at each use.
+/// Generates a key pair whose private key has CKA_ALWAYS_AUTHENTICATE.
 fn asking(at: &Fixture, session: CK_SESSION_HANDLE, uses: &[Attribute]) -> Pair {
     let private = [&[yes(CKA_ALWAYS_AUTHENTICATE)], uses].concat();
     let public = [number(CKA_MODULUS_BITS, 2048)];
@@ -27,7 +28,7 @@ fn an_operation_ends_with_a_pointer_that_is_missing() {
     let (mut ecb, mut hash, mut ecdsa) =
         (mechanism(CKM_AES_ECB), mechanism(CKM_SHA256), mechanism(CKM_ECDSA_SHA256));
     for _ in 0..2 {
-        // Each operation can begin only because the error ended the one before.
+        // Each operation can start only because the error terminated the previous one.
         check(call!(module, C_EncryptInit, session, &mut ecb, aes)).expect("C_EncryptInit");
         assert_eq!(call!(module, C_Encrypt, session, data, 32, out, null_mut()), CKR_ARGUMENTS_BAD);
         check(call!(module, C_EncryptInit, session, &mut ecb, aes)).expect("C_EncryptInit");
@@ -62,7 +63,7 @@ fn a_message_in_parts_ends_with_a_pointer_that_is_missing() {
     check(call!(module, C_MessageSignFinal, session)).expect("no message is under way");
 }
 
-/// A login with CKU_CONTEXT_SPECIFIC is good for one operation: the one that began or was refused last (§5.6.8).
+/// A CKU_CONTEXT_SPECIFIC login authorises one operation: the one most recently started or rejected (§5.6.8).
 #[test]
 fn a_login_for_an_operation_is_for_that_operation() {
     let (at, session) = start();
@@ -155,7 +156,7 @@ fn key_wrap_takes_keys_of_any_length() {
         let back = unwrapped(at, session, (&mut kind, under), &sealed, &said).expect("C_UnwrapKey");
         let check_value = |key| module.attribute(session, key, CKA_CHECK_VALUE).expect("check value");
         assert_eq!(check_value(back), check_value(secret), "{length}");
-        // A length that would cut off more than the padding belongs to another key.
+        // A length that would truncate more than the padding is rejected.
         let short = [&secret_of[..], &[number(CKA_VALUE_LEN, 1)]].concat();
         let cut = unwrapped(at, session, (&mut kind, under), &sealed, &short);
         assert_eq!(cut, Err(CKR_WRAPPED_KEY_INVALID), "{length}");
@@ -169,8 +170,7 @@ fn key_wrap_takes_keys_of_any_length() {
     }
 }
 
-/// C_WrapKey with a nonce that the token makes (§6.13.5, §6.13.6), also with a length that CCM allows and GCM does
-/// not.
+/// C_WrapKey with a token-generated nonce (§6.13.5, §6.13.6), including nonce lengths that CCM allows and GCM does not.
 #[test]
 fn wrapping_parameters_let_the_token_make_the_nonce() {
     let (at, session) = start();

@@ -1,5 +1,5 @@
-//! A slot with `approved_only`. Everything that it advertises works, and the module's other mechanisms are refused. So
-//! are parameters and keys that FIPS 140-3 does not approve.
+//! Tests of a slot with `approved_only`. Every advertised mechanism works, and all others are rejected, as are
+//! parameters and keys that FIPS 140-3 does not approve.
 
 #[path = "approved/work.rs"]
 mod work;
@@ -57,8 +57,8 @@ fn all_that_is_advertised_works() {
     }
 }
 
-/// Tries every call that could start something with this mechanism, by its CKF_ flags on the unrestricted slot.
-/// Returns the codes.
+/// Tries to start each operation that the mechanism's CKF_ flags on the unrestricted slot advertise. Returns the return
+/// codes.
 fn begun(
     module: &Module,
     session: CK_SESSION_HANDLE,
@@ -120,7 +120,7 @@ fn all_else_that_there_is_is_refused() {
     assert!(refused > 50, "only {refused} mechanisms are refused");
 }
 
-/// The code of C_SignInit or C_EncryptInit. An operation that began is ended.
+/// Returns the result of C_SignInit or C_EncryptInit, and cancels the operation if it started.
 fn init(
     module: &Module,
     session: CK_SESSION_HANDLE,
@@ -149,7 +149,7 @@ fn parameters() {
             CK_GCM_PARAMS { pIv: kept(iv), ulIvLen: 12, ulIvBits: 96, ulTagBits: bits, ..Default::default() };
         with(CKM_AES_GCM, params)
     };
-    // A nonce of the caller's is refused, also after one that the token made. So is a short tag.
+    // A caller-supplied nonce is rejected, even after a token-generated one. So is a short tag.
     assert_eq!(init(module, session, false, gcm(&[0; 12], 128), aes), CKR_OK);
     assert_eq!(init(module, session, false, gcm(&[9; 12], 128), aes), bad);
     assert_eq!(init(module, session, false, gcm(&[0; 12], 64), aes), bad);
@@ -194,7 +194,7 @@ fn parameters() {
     assert_eq!(derived, Err(bad));
 }
 
-/// The code of C_EncryptMessage for a nonce that this generator makes.
+/// Returns the result of C_EncryptMessage with this nonce generator.
 fn message(
     module: &Module,
     session: CK_SESSION_HANDLE,
@@ -349,8 +349,8 @@ fn keys_from_before() {
     assert_eq!(init(module, session, true, mechanism(CKM_SHA256_HMAC), short), CKR_KEY_SIZE_RANGE);
 }
 
-/// CKO_VALIDATION objects explain the flags. An approved operation sets all the flags that they name; without such
-/// objects, none is ever set.
+/// CKO_VALIDATION objects define the validation flags. An approved operation sets all of their flags. Without such
+/// objects, no flag is ever set.
 #[test]
 fn the_indicator_tells_the_truth() {
     let at = Alone::with_token();

@@ -1,6 +1,6 @@
-//! The published attacks on PKCS#11 (docs/reference/attacks.md lists them), run by a program with a valid user's password. Each
-//! one fails on a token with all rules. On a token where only the rule against it is loosened, the same steps succeed,
-//! which shows that the test can fail.
+//! Regression tests for the published attacks on PKCS#11 (listed in docs/reference/attacks.md), run by an application
+//! with a valid user password. Each attack fails on a token with all key rules enabled. It succeeds on a token where
+//! only the corresponding rule is relaxed, which shows that the test can fail.
 //!
 //! The module has one slot for each switch: slot 0 is strict, slot n has the n-th switch on.
 
@@ -25,7 +25,7 @@ use std::path::PathBuf;
 use std::ptr::null_mut;
 use std::sync::{Mutex, OnceLock, PoisonError};
 
-/// This slot and the next one belong to one test each, because an officer logs in there.
+/// This slot and the next are each reserved for one test, because an officer logs in to them.
 const OFFICERS: usize = SWITCHES.len() + 1;
 
 struct Place {
@@ -113,7 +113,7 @@ impl At {
         )
     }
 
-    /// The key that the attacker wants to know: it is sensitive, but may leave wrapped.
+    /// Generates the attack's target: a sensitive but extractable key.
     fn target(&self, length: CK_ULONG) -> CK_OBJECT_HANDLE {
         self.aes(length, &[yes(CKA_ENCRYPT), yes(CKA_EXTRACTABLE)]).expect("a target")
     }
@@ -203,7 +203,7 @@ fn fails_unless(switch: &str, refused: CK_RV, attack: impl Fn(&At) -> Result<()>
     assert_eq!(attack(&At::with(switch)), Ok(()), "with {switch}");
 }
 
-/// Mechanisms that the rules switch off are not advertised either.
+/// Mechanisms that the key rules disable are not advertised either.
 #[test]
 fn the_list_of_mechanisms_says_what_is_on() {
     let module = &place().module;

@@ -1,9 +1,9 @@
-//! Certificates of the proxy and of KMS, by Debian's openssl.
+//! Test TLS certificates for the proxy and for KMS, generated with Debian's openssl.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// Certificates in a folder: `NAME.pem` and `NAME.key`.
+/// A directory of certificates and their keys: `NAME.pem` and `NAME.key`.
 #[derive(Clone, Debug)]
 pub struct Certificates(PathBuf);
 
@@ -13,7 +13,7 @@ impl Certificates {
     /// The name that KMS has in its certificate.
     pub const KMS: &str = "cks.kms.eu-central-1.amazonaws.com";
 
-    /// The CA `ca`, and `proxy` for the service.
+    /// Creates the CA `ca` and the service's certificate `proxy`.
     pub fn new(folder: &Path) -> Certificates {
         let certificates = Certificates(folder.to_owned());
         certificates.root("ca");
@@ -29,7 +29,8 @@ impl Certificates {
         self.openssl(&format!("req -x509 {KEY} -keyout {name}.key -out {name}.pem -days 2 -subj /CN={name}"));
     }
 
-    /// A certificate for a host name, by a root. It replaces an older one in single steps, as ACME clients do.
+    /// Issues a certificate for a host name from the CA `root`. Existing files are replaced one by one with atomic
+    /// renames, as ACME clients do.
     pub fn issue(&self, name: &str, host: &str, root: &str) {
         self.openssl(&format!("req -new {KEY} -keyout {name}.new.key -out {name}.csr -subj /CN={host}"));
         let usage = format!("subjectAltName=DNS:{host}\nextendedKeyUsage=serverAuth,clientAuth\n");

@@ -1,4 +1,4 @@
-//! TLS connections that stay open, and answers.
+//! The mock KMS's HTTP client: persistent TLS connections to the proxy, and its responses.
 
 use super::{Certificates, Request};
 use rustls::pki_types::pem::PemObject;
@@ -11,7 +11,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Who connects: the TLS side of KMS. It trusts the test's CA only.
+/// KMS's TLS client configuration. It trusts only the test's CA.
 #[derive(Clone)]
 pub struct Caller {
     config: Arc<ClientConfig>,
@@ -19,7 +19,7 @@ pub struct Caller {
 }
 
 impl Caller {
-    /// `client`: the name of its certificate, if it has one. `versions`: of TLS.
+    /// `client` names the client certificate, if any. `versions` lists the allowed TLS versions.
     pub fn new(
         address: SocketAddr,
         certificates: &Certificates,
@@ -45,7 +45,7 @@ impl Caller {
         Caller { config: Arc::new(config), address }
     }
 
-    /// Connects, and ends the handshake.
+    /// Connects and completes the TLS handshake.
     pub fn connect(&self) -> Result<Connection> {
         let tcp = TcpStream::connect(self.address)?;
         tcp.set_nodelay(true)?;
@@ -63,9 +63,9 @@ impl Caller {
 
 pub struct Connection {
     pub stream: StreamOwned<ClientConnection, TcpStream>,
-    /// As the header `host` names it.
+    /// The value of the `host` header.
     pub host: String,
-    /// What has arrived and belongs to the next answer.
+    /// Buffered bytes that belong to the next response.
     received: Vec<u8>,
 }
 
@@ -78,7 +78,7 @@ pub struct Answer {
 }
 
 impl Connection {
-    /// Sends a request and waits for its answer. The connection stays open.
+    /// Sends a request and waits for its response. The connection stays open.
     pub fn ask(&mut self, request: &Request) -> Answer {
         self.try_ask(request).unwrap_or_else(|error| panic!("{} {}: {error}", request.method, request.path))
     }
@@ -125,13 +125,13 @@ impl Connection {
 }
 
 impl Answer {
-    /// The body of an answer that must be a success.
+    /// Asserts status 200 and returns the JSON body.
     pub fn fine(&self) -> Value {
         assert_eq!(self.status, 200, "{}", self.beginning());
         self.json()
     }
 
-    /// Status and error name of an answer that must be an error as KMS can read it.
+    /// Asserts that the response is an error in the format that KMS expects. Returns its status and error name.
     pub fn error(&self) -> (u16, String) {
         let json = self.json();
         let message = json["errorMessage"].as_str().unwrap_or_default();
@@ -149,7 +149,7 @@ impl Answer {
         serde_json::from_slice(&self.body).unwrap_or_else(|error| panic!("{error}: {}{}", self.head, text()))
     }
 
-    /// The body, for messages.
+    /// Returns the start of the body, for assertion messages.
     fn beginning(&self) -> Cow<'_, str> {
         String::from_utf8_lossy(&self.body[..self.body.len().min(300)])
     }

@@ -1,4 +1,4 @@
-//! `strongroom kms serve` for a test.
+//! Runs `strongroom kms serve` as a child process of a test.
 
 use super::{Caller, Certificates, Connection};
 use rustls::ALL_VERSIONS;
@@ -10,7 +10,7 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-/// What `look` finds, as soon as it does.
+/// Polls until `poll` returns a value. Panics after 30 seconds.
 pub fn soon<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     let since = Instant::now();
     loop {
@@ -22,22 +22,22 @@ pub fn soon<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     }
 }
 
-/// A service that ends with this value.
+/// A running proxy, which is killed on drop.
 pub struct Proxy {
     child: Child,
     pub address: SocketAddr,
     certificates: Certificates,
-    /// Each line that it wrote after the first.
+    /// Its lines of standard output, except the first.
     lines: Arc<Mutex<Vec<String>>>,
 }
 
 impl Proxy {
-    /// Runs this command, which has all words but the address and the certificate, and waits until it is ready.
+    /// Runs `command` and waits until the proxy is ready. The address and certificate arguments are added here.
     pub fn start(command: Command, certificates: &Certificates) -> Proxy {
         Proxy::try_start(command, certificates).unwrap_or_else(|said| panic!("it does not start: {said}"))
     }
 
-    /// The error is what it said before it ended.
+    /// Like `start`, but returns the proxy's output as the error if it fails to start.
     pub fn try_start(mut command: Command, certificates: &Certificates) -> Result<Proxy, String> {
         command.args(["--address", "127.0.0.1:0"]);
         command.arg("--certificate").arg(certificates.path("proxy.pem"));
@@ -66,12 +66,12 @@ impl Proxy {
         self.child.id()
     }
 
-    /// KMS without a certificate of its own.
+    /// Returns a connector without a client certificate.
     pub fn caller(&self) -> Caller {
         Caller::new(self.address, &self.certificates, None, ALL_VERSIONS)
     }
 
-    /// KMS with the certificate of this name.
+    /// Returns a connector that presents the named client certificate.
     pub fn caller_as(&self, client: &str) -> Caller {
         Caller::new(self.address, &self.certificates, Some(client), ALL_VERSIONS)
     }
@@ -80,22 +80,22 @@ impl Proxy {
         self.caller().connect().expect("a connection")
     }
 
-    /// All lines about requests so far.
+    /// Returns all request log lines so far.
     pub fn lines(&self) -> Vec<Value> {
         let lines = self.lines.lock().expect("lines");
         lines.iter().map(|line| serde_json::from_str(line).unwrap_or_else(|_| panic!("{line:?}"))).collect()
     }
 
-    /// The line about the request that has this id, which is waited for.
+    /// Waits for the log line of the request with this id, and returns it.
     pub fn line_of(&self, request: &str) -> Value {
         soon("a line about the request", || {
             self.lines().into_iter().find(|line| line["kms_request_id"] == request)
         })
     }
 
-    /// Sends SIGTERM, and waits for the end. It must come before any time limit of the service's connections.
+    /// Sends SIGTERM and waits for the proxy to exit. It must exit before any of its connection timeouts expires.
     pub fn end(mut self) -> ExitStatus {
-        // SAFETY: a signal to a child of ours that was not waited for.
+        // SAFETY: the target is our own child, which has not been reaped.
         assert_eq!(unsafe { libc::kill(self.child.id() as i32, libc::SIGTERM) }, 0);
         let since = Instant::now();
         loop {

@@ -1,4 +1,4 @@
-//! A request and its signature (AWS Signature Version 4). Each part can be wrong on purpose.
+//! An HTTP request signed with AWS Signature Version 4. Tests can make any part of it invalid.
 
 use super::Store;
 use hmac::{Hmac, KeyInit, Mac};
@@ -11,7 +11,7 @@ pub struct Request {
     pub method: String,
     pub path: String,
     pub body: Vec<u8>,
-    /// `None`: the moment at which it is sent.
+    /// The signing time. `None` means the time of sending.
     pub time: Option<SystemTime>,
     pub access_key_id: String,
     pub secret: String,
@@ -21,7 +21,7 @@ pub struct Request {
     pub headers: Vec<(String, String)>,
     /// The names of the signed headers, in order.
     pub signed: Vec<String>,
-    /// Goes in place of the signature that fits. An empty text sends no signature at all.
+    /// Overrides the correct `authorization` header. An empty string omits the header.
     pub authorization: Option<String>,
 }
 
@@ -50,7 +50,7 @@ impl Request {
         self
     }
 
-    /// The request as it goes to this host.
+    /// Signs and serialises the request for `host`.
     pub fn bytes(&self, host: &str) -> Vec<u8> {
         let date = date(self.time.unwrap_or_else(SystemTime::now));
         let mut headers = vec![("host".to_owned(), host.to_owned()), ("x-amz-date".to_owned(), date.clone())];

@@ -1,16 +1,17 @@
-//! What owners, officers and time do to keys: the commands that a test plays, and how a shell says them.
+//! The commands of the model-based test (actions of owners and officers, the passing of time, network partitions), and
+//! their command lines.
 
 use super::model::{
     Day, Key, Model, Place, Relation, SECRET, SIGNING, Slot, Token, USERS, User, Version, VersionId,
 };
 use crate::chance::Chance;
 
-/// Which versions of a key a command means.
+/// The versions of a key that a command applies to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Which {
     /// The command names the key.
     All,
-    /// It names this version, or says `--only`.
+    /// The command names this version, or passes `--only`.
     One(u32),
 }
 
@@ -34,12 +35,12 @@ pub enum Command {
     Finish(Key),
     RetireNow(Key),
     BackUp,
-    /// Brings a key back from the last backup, named by one of its versions.
+    /// Restores a key from the last backup. The key is identified by one of its versions.
     Restore(VersionId),
-    /// Takes a key from the first token to its clone.
+    /// Copies a key from the first token to its clone.
     Replicate(Key),
     NextDay,
-    /// Two hosts of a cluster reach each other no more, and then again.
+    /// Partitions the two hosts of a cluster. `Heal` ends the partition.
     CutOff,
     Heal,
 }
@@ -47,7 +48,7 @@ pub enum Command {
 /// A command, and the slot of its token.
 pub type Step = (Slot, Command);
 
-/// What a shell says for versions. Labels change with each rotation, ids never do.
+/// Maps key versions and days to command-line arguments. Labels change with each rotation; ids never do.
 pub trait Names {
     fn label(&self, version: VersionId) -> String;
     fn id(&self, version: VersionId) -> String;
@@ -55,12 +56,12 @@ pub trait Names {
 }
 
 impl Command {
-    /// Whether somebody can give this command now.
+    /// Returns whether this command applies to the model's current state.
     pub fn is_possible(&self, model: &Model, slot: Slot) -> bool {
         possible(model, slot).iter().any(|kind| kind.contains(self))
     }
 
-    /// Whether it says something of a key's restrictions, and changes nothing else.
+    /// Returns whether the command changes only a key's restrictions.
     fn restricts(&self) -> bool {
         matches!(
             self,
@@ -72,8 +73,8 @@ impl Command {
         )
     }
 
-    /// Whether the token may also refuse it: nobody can give an earlier version a later end, nor copy a key over one that
-    /// was changed there since.
+    /// Returns whether the token may also reject the command. A retired version's validity cannot be extended, and
+    /// replication cannot overwrite a key that has since changed in the clone.
     pub fn may_be_refused(&self, token: &Token) -> bool {
         match self {
             Command::SetValidity(named, ..) => {
@@ -85,7 +86,8 @@ impl Command {
         }
     }
 
-    /// Who gives it. `None`: an officer, or time.
+    /// Returns the user who runs the command, or `None` for an officer's command or an event such as the passing of
+    /// time.
     pub fn by(&self, token: &Token) -> Option<User> {
         let id = match *self {
             Command::Create(_) => return Some(USERS[0]),
@@ -107,7 +109,7 @@ impl Command {
         Some(token.versions[&id].owner)
     }
 
-    /// The words after `strongroom`. None for what is no command.
+    /// Returns the arguments for `strongroom`. Empty for events that are not CLI commands.
     pub fn words(&self, token: &Token, names: &impl Names) -> Vec<String> {
         let date = |day: Option<Day>| day.map_or("none".to_owned(), |day| names.date(day));
         let named = |verb: &str, named: Named, rest: &[&str]| {
@@ -147,7 +149,7 @@ impl Command {
 }
 
 impl Named {
-    /// The version that the command names. If it means all, that is the one in place.
+    /// Returns the version that the command names: the active one if it applies to all versions.
     fn version(self, token: &Token) -> VersionId {
         let number = match self.which {
             Which::One(number) => Some(number),
@@ -157,7 +159,7 @@ impl Named {
     }
 }
 
-/// A command that somebody can give now.
+/// Picks a random command that applies to the model's current state.
 pub fn any(chance: &mut Chance, model: &Model) -> Step {
     let slots: Vec<_> = (0..model.tokens.len()).map(|slot| (slot, possible(model, slot))).collect();
     let able: Vec<_> = slots.iter().filter(|(_, kinds)| !kinds.is_empty()).collect();
@@ -166,12 +168,12 @@ pub fn any(chance: &mut Chance, model: &Model) -> Step {
     (*slot, kind[chance.below(kind.len())])
 }
 
-/// Whether the command is played in a cluster, whose hosts have one clock, the real one.
+/// Returns whether the command is used in cluster tests, where all hosts run on the real clock.
 fn in_cluster(command: &Command) -> bool {
     !matches!(command, Command::BackUp | Command::Restore(_) | Command::NextDay)
 }
 
-/// All commands that somebody can give now, by kind.
+/// Returns all commands that apply to the model's current state, grouped by kind.
 fn possible(model: &Model, slot: Slot) -> Vec<Vec<Command>> {
     let token = &model.tokens[slot];
     let (mut named, mut rotations, mut creations) = (Vec::new(), Vec::new(), Vec::new());
@@ -198,7 +200,7 @@ fn possible(model: &Model, slot: Slot) -> Vec<Vec<Command>> {
         named.iter().filter(|one| one.which == Which::All).map(|one| Command::Replicate(one.key)).collect();
     let (today, whole) = (model.today, |one: Named| one.which == Which::All);
     let others = |owner: User| USERS.into_iter().filter(move |user| *user != owner);
-    // What belongs to somebody else by now stays with them.
+    // Do not restore keys that have changed owner since the backup.
     let is_theirs = |(id, then): &(&VersionId, &Version)| {
         let mut now = token.versions.iter().filter(|(other, _)| other.0 == id.0);
         now.all(|(_, now)| now.owner == then.owner)
@@ -239,11 +241,11 @@ fn possible(model: &Model, slot: Slot) -> Vec<Vec<Command>> {
         vec![if model.relation == Relation::Connected { Command::CutOff } else { Command::Heal }],
     ];
     let is_left = |command: &Command| match (slot, model.relation) {
-        // A clone only gets what comes from the first token.
+        // A clone receives keys and grants only from the first token.
         (1, Relation::Clones) => command.restricts(),
         (_, Relation::Clones) => *command != Command::Heal,
         (1, Relation::CutOff) => command.restricts(),
-        // What one host grants may give way to a change on the other: only restrictions hold in any case.
+        // A grant on one host may lose a conflict with a change on the other. Only restrictions always survive.
         (_, Relation::CutOff) => {
             !matches!(command, Command::Create(_) | Command::Share(..)) && in_cluster(command)
         }

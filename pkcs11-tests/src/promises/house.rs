@@ -1,5 +1,5 @@
-//! Real tokens, with a process for each user. Owners' commands are those of a shell; what users can do afterwards is
-//! asked of the module.
+//! Drives real tokens for the model-based test, with one process for each user. Owners' commands run through the CLI,
+//! and each user's resulting access is probed through the module.
 
 use super::commands::{Names, Step};
 use super::model::{Day, Fact, Model, Slot, USERS, Use, User, VersionId};
@@ -11,19 +11,19 @@ use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// The manual promises that a change holds in all processes after 50 ms.
+/// The manual guarantees that a change takes effect in all processes within 50 ms.
 pub const HOLDS_AFTER: Duration = Duration::from_millis(55);
 
 /// Where a token and the model do not agree.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Disagreement {
-    /// A user can do something, and must not.
+    /// A user can do something that the model forbids.
     Can(Slot, Fact),
-    /// A user cannot do something that the owner let the user do.
+    /// A user cannot do something that the model allows.
     Cannot(Slot, Fact),
-    /// A command that must work was refused, with these words.
+    /// A command that should succeed failed with this message.
     Refused(String),
-    /// A user found a key of this label that nobody made.
+    /// A user found a key with this label that was never created.
     Unknown(User, String),
 }
 
@@ -52,16 +52,16 @@ pub struct House<S> {
     known: Known,
 }
 
-/// What was encrypted, by the version that did it.
+/// One ciphertext for each key version.
 type Data = BTreeMap<VersionId, String>;
 
-/// What the test knows of the present tokens.
+/// The ids, labels and ciphertexts observed in the current tokens.
 #[derive(Default)]
 struct Known {
     ids: BTreeMap<String, VersionId>,
     labels: BTreeMap<(Slot, VersionId), String>,
     data: Data,
-    /// The commands, as a shell takes them.
+    /// The commands so far, as a shell script.
     said: Vec<String>,
 }
 
@@ -73,7 +73,7 @@ impl<S: Site> House<S> {
         House { site, users, known: Known::default() }
     }
 
-    /// Begins with fresh tokens.
+    /// Resets the test to fresh tokens.
     pub fn begin(&mut self) {
         let config = self.site.begin();
         self.known = Known::default();
@@ -84,7 +84,7 @@ impl<S: Site> House<S> {
         self.users.iter_mut().for_each(|role| assert_eq!(role.answer(), "ready"));
     }
 
-    /// Does what a command says, in the tokens and in the model. Then everybody tries everything.
+    /// Applies a command to both the tokens and the model, then checks every user's access against the model.
     pub fn step(&mut self, step: Step, model: &mut Model) -> Result<(), Disagreement> {
         let (slot, command) = step;
         match self.run(step, model) {
@@ -101,7 +101,7 @@ impl<S: Site> House<S> {
         Ok(())
     }
 
-    /// The error is what the command said.
+    /// Runs a command on the real tokens. The error is its standard error output.
     fn run(&mut self, (slot, command): Step, model: &Model) -> Result<(), String> {
         let token = &model.tokens[slot];
         let words = |spoken| {
@@ -128,7 +128,7 @@ impl<S: Site> House<S> {
         }
     }
 
-    /// `data`: what was encrypted before the last command.
+    /// Probes what each user can do. `data` holds the ciphertexts from before the last command.
     fn observe(&mut self, slot: Slot, data: &Data, model: &Model) -> Result<Observed, Disagreement> {
         let ciphertexts: String = data.values().map(|data| format!("|{data}")).collect();
         self.users.iter_mut().for_each(|role| role.begin(&format!("try {slot}{ciphertexts}")));
@@ -150,7 +150,7 @@ impl<S: Site> House<S> {
         Ok(observed)
     }
 
-    /// The commands since the beginning, for a shell.
+    /// Returns a shell script that reproduces the commands since the last reset.
     pub fn said(&self) -> String {
         let is_dated = |line: &String| line.contains("FAKETIME") || line.contains("--until");
         let setup = self.site.setup(self.known.said.iter().any(is_dated));
@@ -167,7 +167,7 @@ fn word(value: &Value) -> &str {
 }
 
 impl Known {
-    /// Takes up the id and label of a version that a user found.
+    /// Records the id and label of a version that a user found.
     fn meet(
         &mut self,
         slot: Slot,
@@ -211,7 +211,7 @@ impl Observed {
         if can { &mut self.can } else { &mut self.cannot }.insert(fact);
     }
 
-    /// Compares what users could do with what the model says.
+    /// Compares the observed access with the model's prediction.
     fn compare(&self, slot: Slot, model: &Model) -> Result<(), Disagreement> {
         let right = model.facts(slot);
         let counts = |fact: &&Fact| model.keeps(Rule::OperationsEnd) || !matches!(fact, Fact::GoesOn(..));
@@ -224,7 +224,7 @@ impl Observed {
     }
 }
 
-/// The names of versions in commands. If a person is to type them, ids are in variables.
+/// Supplies the names of versions in commands. In a printed script, ids are shell variables.
 struct Spoken<'a, S> {
     known: &'a Known,
     site: &'a S,

@@ -1,11 +1,14 @@
-//! Tests whether what owners do to their keys holds. A small model of what they have said is compared with real tokens, on
-//! which random sequences of their commands are played: `tests/promises.rs`.
+//! Model-based test of key access control. Random sequences of owners' commands run against both real tokens and a
+//! small reference model, and the results are compared (`tests/promises.rs`).
 //!
-//! `model` has the promises, with `statements` for what was said on several hosts, and `rules` for those that a test can
-//! leave out. `commands` has what owners do, `user` what everybody tries after each command, `house` the tokens, `site`
-//! where these are, and `search` finds the shortest sequence that shows a disagreement.
+//! * `model` is the reference model, with `statements` for restrictions set concurrently on several hosts, and `rules`
+//!   for the rules that a test can disable.
+//! * `commands` has the owners' commands, and `user` the operations that every user attempts after each command.
+//! * `driver` runs the real tokens, and `site` provides their location and clock.
+//! * `search` finds the shortest sequence that shows a mismatch.
 //!
-//! `invariants` plays what this model does not predict: certificates, every kind of restore, locks and AWS KMS.
+//! `invariants` covers what this model does not predict: certificates, every kind of restore, account locks and AWS
+//! KMS.
 
 pub mod commands;
 pub mod house;

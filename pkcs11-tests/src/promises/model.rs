@@ -1,8 +1,8 @@
-//! What owners have said about their keys, and what follows from it: who may use which version of which key, for what,
-//! and until when. This is the manual's promise as a program. It knows nothing of how the product keeps it.
+//! The reference model of key access: which user may use which version of which key, for what, and until when, given
+//! the owners' commands. It encodes the manual's guarantees and is independent of the implementation.
 //!
-//! Begin at [`Model::may`], which decides, and at [`Model::apply`], which says what each command means. Tests can leave
-//! out a [`Rule`], to show that its breach is noticed.
+//! Start at [`Model::may`], which makes the access decision, and [`Model::apply`], which defines each command's effect.
+//! Tests can disable a [`Rule`] to show that a violation of it would be detected.
 
 use super::commands::{Command, Which};
 use super::rules::Rule;
@@ -12,11 +12,11 @@ use std::collections::{BTreeMap, BTreeSet};
 pub type User = &'static str;
 pub const USERS: [User; 3] = ["alice", "bob", "eve"];
 
-/// A key's name. It finds the version in place.
+/// A key's name, which resolves to its active version.
 pub type Key = &'static str;
-/// An AES key: its new version takes the place of the old one at once.
+/// An AES key. A new version becomes active immediately.
 pub const SECRET: Key = "orders";
-/// A pair that signs: its new version waits, because others have to learn the public key.
+/// A signing key pair. A new version is pending at first, because the public key must be distributed.
 pub const SIGNING: Key = "web";
 
 /// A version of a key, by its number.
@@ -25,12 +25,12 @@ pub type VersionId = (Key, u32);
 /// A day, counted from the first one of the test.
 pub type Day = i32;
 
-/// The number of a slot. Each has a token of its own: another host of a cluster, or a clone.
+/// A slot index. Each slot has a separate token: another host of a cluster, or a clone.
 pub type Slot = usize;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Use {
-    /// Decrypt what is there already.
+    /// Decrypt existing data.
     Open,
     /// Encrypt or sign.
     Make,
@@ -38,19 +38,19 @@ pub enum Use {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Place {
-    /// The key's name finds it.
+    /// The key's name resolves to this version.
     Here,
-    /// It is `KEY.next`, and waits to take the place.
+    /// The version is named `KEY.next`, and is not active yet.
     Waits,
-    /// A newer version took its place. A pair still signs until the end of the day, if there is one.
+    /// Superseded by a newer version. A key pair still signs until the end of the day `signs_until`, if set.
     Replaced { signs_until: Option<Day> },
 }
 
-/// A version as a token has it.
+/// One token's record of a key version.
 #[derive(Clone, Debug)]
 pub struct Version {
     pub owner: User,
-    /// How often it was given away.
+    /// The number of ownership transfers.
     transfers: u32,
     /// Everybody with whom the owner ever shared it.
     pub users: BTreeSet<User>,
@@ -66,17 +66,17 @@ pub struct Token {
     /// The keys as each backup has them.
     pub backups: Vec<Versions>,
     pub said: Statements,
-    /// Operations that users had begun before the last command.
+    /// Operations that were in progress before the last command.
     begun: BTreeSet<(User, Use, VersionId)>,
 }
 
-/// Something that a user can do, or finds.
+/// An observable statement about what a user can do or find.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fact {
-    /// The key's name finds this version.
+    /// The key's name resolves to this version.
     Finds(User, VersionId),
     Does(User, Use, VersionId),
-    /// What the user had begun before the last command goes on.
+    /// An operation that the user started before the last command can continue.
     GoesOn(User, Use, VersionId),
 }
 
@@ -97,14 +97,14 @@ impl std::fmt::Display for Fact {
     }
 }
 
-/// What the tokens of a model are to each other.
+/// How the model's tokens are related.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Relation {
-    /// The first is a token, the second a clone of it. Only `key replicate` takes anything there.
+    /// The second token is a clone of the first. Only `key replicate` copies anything to it.
     Clones,
-    /// They are hosts of a cluster, and reach each other.
+    /// The tokens are connected hosts of a cluster.
     Connected,
-    /// They are hosts of a cluster, and do not.
+    /// The tokens are hosts of a cluster, separated by a network partition.
     CutOff,
 }
 
@@ -113,13 +113,13 @@ pub struct Model {
     pub today: Day,
     pub tokens: Vec<Token>,
     pub relation: Relation,
-    /// The versions with which somebody encrypted something.
+    /// The versions that have encrypted data.
     pub data: BTreeSet<VersionId>,
     left_out: Vec<Rule>,
 }
 
 impl Model {
-    /// `left_out`: rules that the model does not know.
+    /// Creates a model with the given rules disabled.
     pub fn new(tokens: usize, relation: Relation, left_out: &[Rule]) -> Model {
         let tokens = (0..tokens).map(Token::new).collect();
         Model { today: 0, tokens, relation, data: BTreeSet::new(), left_out: left_out.to_vec() }
@@ -143,7 +143,7 @@ impl Model {
             }
     }
 
-    /// What a command means.
+    /// Applies a command's effect to the model.
     pub fn apply(&mut self, slot: Slot, command: &Command) {
         match *command {
             Command::Create(key) => {
@@ -215,7 +215,7 @@ impl Model {
         }
     }
 
-    /// The versions that a command means: all of the key that it names, or one.
+    /// Returns the versions that a command applies to: all versions of the key, or one.
     fn scope(&self, slot: Slot, key: Key, which: Which, all: Rule) -> Scope {
         let at = |place| self.tokens[slot].at(key, place);
         match (which, at(Place::Waits)) {
@@ -226,7 +226,7 @@ impl Model {
         }
     }
 
-    /// Makes a version. It is for the same users, and as restricted as the one in place.
+    /// Creates a version with the same users and restrictions as the active one.
     fn new_version(&mut self, slot: Slot, key: Key, place: Place) -> u32 {
         let newest = self.tokens.iter().flat_map(|token| token.versions.keys()).filter(|id| id.0 == key);
         let new = newest.map(|id| id.1).max().unwrap_or(0) + 1;
@@ -244,7 +244,7 @@ impl Model {
         new
     }
 
-    /// Makes a version in the place of the present one, and of one that waits.
+    /// Creates a new active version, and retires the active and pending ones.
     fn replace(&mut self, slot: Slot, key: Key) {
         let new = self.new_version(slot, key, Place::Here);
         for (id, version) in &mut self.tokens[slot].versions {
@@ -254,8 +254,8 @@ impl Model {
         }
     }
 
-    /// Puts the version that waits in its place, for all who could use the old one. Programs that still have the old
-    /// certificate go on until the end of the next day.
+    /// Activates the pending version for all users of the old one. Applications that still use the old certificate can
+    /// sign until the end of the next day.
     fn finish(&mut self, slot: Slot, key: Key) {
         let (tomorrow, token) = (self.today + 1, &mut self.tokens[slot]);
         let [old, new] = [Place::Here, Place::Waits].map(|place| token.at(key, place).expect("a version"));
@@ -270,7 +270,7 @@ impl Model {
         });
     }
 
-    /// All versions of a stolen key stop signing: a thief of one could have the others, too.
+    /// Stops all versions of a compromised key from signing, because an attacker who has one could have the others too.
     fn end_signatures(&mut self, slot: Slot, key: Key) {
         let all = self.keeps(Rule::StolenKeysSignNoMore);
         self.tokens[slot].each(key, Scope::All, |version| {
@@ -282,7 +282,7 @@ impl Model {
         });
     }
 
-    /// Brings the deleted versions of a key back from the last backup. What its owner said since holds.
+    /// Restores a key's deleted versions from the last backup. Restrictions set since the backup still apply.
     fn restore(&mut self, slot: Slot, key: Key) {
         let earlier = self.keeps(Rule::RestoredVersionIsEarlier);
         let unshared = self.keeps(Rule::RestoreKeepsUnshared);
@@ -305,7 +305,7 @@ impl Model {
                 (Place::Replaced { signs_until }, Place::Replaced { signs_until: then }) if earlier => {
                     Place::Replaced { signs_until: signs_until.and(then) }
                 }
-                // A pair that was not replaced then only verifies.
+                // A key pair that was not yet retired in the backup can only verify.
                 (Place::Replaced { .. }, _) if earlier => Place::Replaced { signs_until: None },
                 _ if earlier => now.place,
                 (_, then) => then,
@@ -314,8 +314,8 @@ impl Model {
         }
     }
 
-    /// Takes all versions of a key from the first token to its clone, also those that were deleted there. What was said
-    /// there holds.
+    /// Copies all versions of a key from the first token to its clone, including those deleted in the clone.
+    /// Restrictions set in the clone still apply.
     fn replicate(&mut self, key: Key) {
         let only =
             if self.keeps(Rule::ClonesGetAllVersions) { None } else { self.tokens[0].at(key, Place::Here) };
@@ -336,7 +336,7 @@ impl Model {
         }
     }
 
-    /// The hosts of a cluster hear of each other's changes.
+    /// Replicates changes between the hosts of a cluster, in both directions.
     fn join(&mut self) {
         let forgets = !self.keeps(Rule::HostsKeepRestrictions);
         for (from, to) in [(0, 1), (1, 0)] {
@@ -354,7 +354,7 @@ impl Model {
         }
     }
 
-    /// Ends a step: whoever may, encrypts something and begins operations.
+    /// Ends a step: every permitted user encrypts data and starts operations.
     pub fn settle(&mut self) {
         for slot in 0..self.tokens.len() {
             let ids = self.tokens[slot].versions.keys();
@@ -366,7 +366,7 @@ impl Model {
         }
     }
 
-    /// All that users can do with a token now.
+    /// Returns everything that users can currently do with a token.
     pub fn facts(&self, slot: Slot) -> BTreeSet<Fact> {
         let (mut facts, token) = (BTreeSet::new(), &self.tokens[slot]);
         for (id, user) in token.versions.keys().flat_map(|id| USERS.map(|user| (*id, user))) {
@@ -389,7 +389,7 @@ impl Model {
 }
 
 impl Version {
-    /// What is so after somebody asked for the other token's version.
+    /// Applies a version copied by `key replicate`, which also replaces a deleted one.
     fn take(&mut self, other: &Version) {
         if self.deleted {
             *self = other.clone();
@@ -398,7 +398,7 @@ impl Version {
         }
     }
 
-    /// What is so after both changes: this one, and another host's.
+    /// Merges another host's copy of this version into this one.
     fn join(&mut self, other: &Version) {
         self.deleted |= other.deleted;
         if other.transfers > self.transfers {
@@ -423,20 +423,20 @@ impl Token {
         Token { versions: BTreeMap::new(), backups: Vec::new(), said, begun: BTreeSet::new() }
     }
 
-    /// Whether a version is there for a user, who owns it or with whom it is shared.
+    /// Returns whether the version exists and the user owns it or has been granted access.
     pub fn has(&self, user: User, id: VersionId) -> bool {
         let version = &self.versions[&id];
         let is_shared = version.users.contains(user) && !self.said.is_unshared(user, id);
         !version.deleted && (version.owner == user || is_shared)
     }
 
-    /// The number of a key's version that is in place, or of the one that waits.
+    /// Returns the number of the key's active or pending version.
     pub fn at(&self, key: Key, place: Place) -> Option<u32> {
         let found = self.versions.iter().find(|(id, one)| id.0 == key && one.place == place && !one.deleted);
         found.map(|(id, _)| id.1)
     }
 
-    /// Changes the versions that are there.
+    /// Applies `change` to the undeleted versions in `scope`.
     fn each(&mut self, key: Key, scope: Scope, change: impl Fn(&mut Version)) {
         let there = self.versions.iter_mut().filter(|(_, version)| !version.deleted);
         there.filter(|(id, _)| id.0 == key && scope.has(id.1)).for_each(|(_, version)| change(version));

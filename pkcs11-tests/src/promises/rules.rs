@@ -1,15 +1,15 @@
-//! The rules of the model that a test can leave out: one for each kind of fault. Beside each stands the shortest
-//! sequence after which a token that breaks the rule does not agree with the model.
+//! The model's rules that a test can disable, one for each kind of bug. Each is listed with the shortest sequence after
+//! which a token that breaks the rule disagrees with the model.
 
 use super::commands::{Command, Command::*, Named, Step, Which};
 use super::model::{Key, SECRET, SIGNING};
 
-/// What holds.
+/// A rule that the token must follow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rule {
-    /// An operation that has begun ends when its user may not begin it any more.
+    /// An operation in progress fails once its user is no longer allowed to start it.
     OperationsEnd,
-    /// A command that names a key means all of its versions.
+    /// A command that names a key applies to all of its versions.
     AllAreShared,
     AllAreUnshared,
     AllAreSuspended,
@@ -17,26 +17,26 @@ pub enum Rule {
     AllAreDated,
     AllAreTransferred,
     AllAreDeleted,
-    /// Also the one that waits.
+    /// That includes the pending version.
     WaitingVersionFollows,
-    /// A new version is restricted as the old one is.
+    /// A new version inherits the old one's restrictions.
     RotationKeepsSuspension,
     RotationKeepsFirstDay,
     RotationKeepsLastDay,
-    /// A pair that was replaced signs until the end of the next day, whatever dates it gets.
+    /// A retired key pair signs until the end of the next day, regardless of later validity dates.
     ReplacedPairEnds,
     /// After `--retire-now`, no earlier version signs.
     StolenKeysSignNoMore,
-    /// An earlier version that comes back from a backup is still an earlier one.
+    /// A retired version that is restored from a backup stays retired.
     RestoredVersionIsEarlier,
-    /// What comes back from a backup is as restricted as it was last.
+    /// A restored version keeps its latest restrictions.
     RestoreKeepsUnshared,
     RestoreKeepsSuspension,
     /// `key replicate` takes all versions of a key to a clone.
     ClonesGetAllVersions,
-    /// What an owner said at the clone still holds there after it.
+    /// Restrictions set in the clone survive `key replicate`.
     ClonesKeepRestrictions,
-    /// Two hosts that were cut off from each other keep what was said at either of them.
+    /// After a partition heals, both hosts keep the restrictions set on either side.
     HostsKeepRestrictions,
 }
 
@@ -53,7 +53,7 @@ const WEB: Named = all(SIGNING);
 const FIRST: Named = one(SECRET, 1);
 
 impl Rule {
-    /// The rules for one token, each with the sequence whose end shows a breach.
+    /// The rules for a single token, each with a sequence whose last step exposes a violation.
     pub const OF_TOKENS: [(Rule, &[Command]); 17] = [
         (Rule::OperationsEnd, &[Create(SECRET), Share(ORDERS, "bob"), Unshare(ORDERS, "bob")]),
         (Rule::AllAreShared, &[Create(SECRET), RetireNow(SECRET), Share(ORDERS, "bob")]),
@@ -143,7 +143,7 @@ impl Rule {
         ],
     )];
 
-    /// The rules of these names, which are separated by commas.
+    /// Parses a comma-separated list of rule names.
     pub fn named(names: &str) -> Vec<Rule> {
         let of_tokens = Rule::OF_TOKENS.iter().map(|row| row.0);
         let of_others = Rule::OF_CLONES.iter().chain(&Rule::OF_HOSTS).map(|row| row.0);

@@ -1,4 +1,4 @@
-//! Finds sequences of commands that show a disagreement: random ones, and the shortest one that shows the same.
+//! Searches for command sequences on which the tokens and the model disagree, and shrinks each failing sequence.
 
 use super::commands::{self, Step};
 use super::house::{Disagreement, House};
@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// The number of commands in a sequence.
 const LENGTH: usize = 14;
 
-/// The random sequence of a seed.
+/// Generates the random sequence for a seed.
 fn sequence(seed: u64, mut model: Model) -> Vec<Step> {
     let mut chance = Chance(seed);
     let next = |_| {
@@ -22,8 +22,8 @@ fn sequence(seed: u64, mut model: Model) -> Vec<Step> {
     (0..LENGTH).map(next).collect()
 }
 
-/// Plays a sequence on fresh tokens, without the commands that nobody can give. Answers the first disagreement, and
-/// after how many commands it came.
+/// Runs a sequence on fresh tokens, skipping commands that do not apply. Returns the first mismatch and the number of
+/// commands up to it.
 pub fn play<S: Site>(
     house: &mut House<S>,
     steps: &[Step],
@@ -38,7 +38,7 @@ pub fn play<S: Site>(
     Ok(())
 }
 
-/// Leaves out steps for as long as the rest still shows the same.
+/// Shrinks a sequence by removing steps for as long as it still fails in the same way.
 pub(super) fn shorten<T: Clone>(mut steps: Vec<T>, mut shows: impl FnMut(&[T]) -> bool) {
     // Without one step, another one may become unnecessary too.
     let mut length = usize::MAX;
@@ -54,7 +54,7 @@ pub(super) fn shorten<T: Clone>(mut steps: Vec<T>, mut shows: impl FnMut(&[T]) -
     }
 }
 
-/// Plays the sequence of a seed. If a token and the model disagree, prints the shortest sequence that shows it.
+/// Runs the sequence for a seed. On a mismatch, prints the shortest sequence that reproduces it.
 fn agrees<S: Site>(house: &mut House<S>, seed: u64, model: &Model) -> bool {
     let mut steps = sequence(seed, model.clone());
     let Err((length, mut wrong)) = play(house, &steps, model.clone()) else { return true };
@@ -71,13 +71,13 @@ fn agrees<S: Site>(house: &mut House<S>, seed: u64, model: &Model) -> bool {
     false
 }
 
-/// Plays random sequences in several houses at once. Fails if one of them shows a disagreement.
+/// Runs random sequences on several drivers in parallel. Panics on any mismatch.
 pub fn search<S: Site + Send>(houses: Vec<House<S>>, model: &Model, count: u64) {
     try_seeds(houses, count, |house, seed| agrees(house, seed, model));
 }
 
-/// Tries `count` seeds, with one thread for each player. Panics unless all pass. The variable `PROMISES` multiplies the
-/// count, and `PROMISES_SEED` is the first seed.
+/// Tries `count` seeds, with one thread for each worker. Panics unless all pass. The environment variable `PROMISES`
+/// multiplies the count, and `PROMISES_SEED` sets the first seed.
 pub(super) fn try_seeds<P: Send>(players: Vec<P>, count: u64, passes: impl Fn(&mut P, u64) -> bool + Sync) {
     let (first, count) = (setting("PROMISES_SEED", 1), count * setting("PROMISES", 1));
     let (next, broken) = (AtomicU64::new(first), AtomicU64::new(0));
@@ -94,7 +94,7 @@ pub(super) fn try_seeds<P: Send>(players: Vec<P>, count: u64, passes: impl Fn(&m
     assert_eq!(broken.into_inner(), 0, "so many of {count} sequences break a promise");
 }
 
-/// Whether a model without a rule expects something else after the last step of a sequence.
+/// Returns whether disabling a rule changes the model's prediction after the last step of a sequence.
 pub fn differ(steps: &[Step], [mut right, mut wrong]: [Model; 2]) -> bool {
     let mut differ = false;
     for (slot, command) in steps {

@@ -1,4 +1,4 @@
-//! Where tokens are, and which time it is there.
+//! Test environments for the model-based test: where the tokens are stored, and which clock they use.
 
 use super::commands::Command;
 use super::model::{Day, Relation, Slot, USERS};
@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::time::{Duration, SystemTime};
 
-/// The environment that all commands have.
+/// The passwords that every command receives in its environment.
 pub const SECRETS: [(&str, &str); 5] = [
     ("STRONGROOM_OFFICER_PASSWORD", "87654321"),
     ("STRONGROOM_PASSWORD", "12345678"),
@@ -21,26 +21,27 @@ pub const SECRETS: [(&str, &str); 5] = [
 pub type Variables = Vec<(String, String)>;
 
 pub trait Site {
-    /// Begins with tokens that have no keys. Answers the configuration for users' processes.
+    /// Resets to tokens without keys. Returns the configuration for the users' processes.
     fn begin(&mut self) -> PathBuf;
-    /// Where relative paths of commands begin.
+    /// The working directory for commands.
     fn folder(&self) -> PathBuf;
     fn tokens(&self) -> usize;
-    /// Does what is no command of a shell, and answers how to say it there.
+    /// Performs an event that is not a CLI command, and returns the shell line that represents it.
     fn happens(&mut self, command: &Command, today: Day) -> String;
-    /// Such as 2030-01-02.
+    /// Formats a day as a date, such as 2030-01-02.
     fn date(&self, day: Day) -> String;
-    /// What a command of this day needs.
+    /// Returns the environment for a command that runs on this day.
     fn environment(&self, today: Day) -> Variables;
-    /// The same for users' processes, which live longer than a day.
+    /// Returns the environment for the users' processes, which run across several days.
     fn users_environment(&self) -> Variables;
-    /// Waits until all tokens have a change that they can hear of.
+    /// Waits until changes have replicated to all reachable tokens.
     fn settle(&mut self, _relation: Relation) {}
-    /// The lines that a shell needs before all others.
+    /// Returns the preamble of the reproduction script.
     fn setup(&self, has_dates: bool) -> Vec<String>;
 }
 
-/// Tokens with alice, bob and eve, which are copied for each sequence. The second one is a clone of the first.
+/// Template tokens with the users alice, bob and eve, copied for each sequence. The second token is a clone of the
+/// first.
 pub struct Fresh {
     folder: tempfile::TempDir,
     tokens: usize,
@@ -48,7 +49,7 @@ pub struct Fresh {
     commands: Vec<String>,
 }
 
-/// Copies of fresh tokens in a folder, with a clock of their own.
+/// Copies of the template tokens in a directory, with a simulated clock.
 pub struct Copies<'a> {
     fresh: &'a Fresh,
     folder: tempfile::TempDir,
@@ -58,7 +59,7 @@ pub struct Copies<'a> {
     is_at_service: bool,
 }
 
-/// The first day of each sequence: its noon, so that no test passes midnight by itself.
+/// Each sequence starts at noon, so that real elapsed time never crosses midnight.
 const FIRST_NOON: &str = "2030-01-01T12:00:00Z";
 
 const DAY: Duration = Duration::from_secs(86_400);
@@ -69,14 +70,14 @@ fn noon(day: Day) -> SystemTime {
     if day < 0 { first - distance } else { first + distance }
 }
 
-/// By how much the tests' clock is ahead of the real one, in seconds.
+/// Returns the simulated clock's offset from the real one, in seconds.
 fn ahead(day: Day) -> String {
     static STARTED: OnceLock<SystemTime> = OnceLock::new();
     let started = *STARTED.get_or_init(SystemTime::now);
     format!("+{}", noon(day).duration_since(started).expect("a time before 2030").as_secs())
 }
 
-/// The day of a time, such as 2030-01-02.
+/// Formats a time as a date, such as 2030-01-02.
 pub fn written(time: SystemTime) -> String {
     humantime::format_rfc3339_seconds(time).to_string()[..10].to_owned()
 }
@@ -136,14 +137,14 @@ impl Fresh {
         Copies { fresh: self, folder, count: 0, service: None, is_at_service: false }
     }
 
-    /// The same, where users have no token of their own: they reach it through `strongroom serve`.
+    /// Like `copies`, but users reach the token through `strongroom serve` instead of opening it in-process.
     pub fn copies_at_service(&self) -> Copies<'_> {
         Copies { is_at_service: true, ..self.copies() }
     }
 }
 
 impl Copies<'_> {
-    /// The file that says which time it is for users' processes.
+    /// The file from which the users' processes read the clock offset.
     fn clock(&self) -> PathBuf {
         self.folder.path().join("clock")
     }
@@ -226,7 +227,7 @@ fn path_text(path: &Path) -> String {
     path.to_str().expect("path").to_owned()
 }
 
-/// The options that name a slot.
+/// Returns the command-line options that select a slot.
 pub fn at(slot: Slot) -> Vec<String> {
     if slot == 0 { Vec::new() } else { vec!["--slot".into(), slot.to_string()] }
 }

@@ -1,6 +1,6 @@
-//! What owners said of a key's restrictions. A new statement replaces those that its speaker knew. If two hosts that
-//! cannot reach each other say different things, both statements stay, and the stricter one counts, until somebody who
-//! knows both says something new.
+//! Models a key's restrictions as statements with causal history. A new statement supersedes those known on the host
+//! where it was made. If partitioned hosts make conflicting statements, both remain and the stricter one wins, until a
+//! host that knows both makes a new one.
 
 use super::model::{Day, Key, Slot, USERS, User, VersionId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,7 +13,7 @@ pub enum About {
     LastDay(Option<Day>),
 }
 
-/// The versions that are meant, also those that are made later or come back from a backup.
+/// The versions that a statement applies to, including those created or restored later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scope {
     All,
@@ -21,7 +21,7 @@ pub enum Scope {
     AllBut(u32),
 }
 
-/// Where a statement was made, and how many were known there.
+/// Identifies a statement by its slot and the number of statements known there at the time.
 type Name = (Slot, usize);
 
 #[derive(Clone, Debug)]
@@ -29,7 +29,7 @@ struct Statement {
     key: Key,
     scope: Scope,
     about: About,
-    /// All statements that its speaker knew.
+    /// All statements that the token knew when this one was made.
     knew: BTreeSet<Name>,
 }
 
@@ -60,7 +60,7 @@ impl Statements {
         self.known.insert((self.slot, knew.len()), Statement { key, scope, about, knew });
     }
 
-    /// What was said of a version and was not replaced.
+    /// Returns the statements about a version that have not been superseded.
     fn of(&self, id: VersionId, is_about: impl Fn(&About) -> bool) -> Vec<About> {
         let is_meant =
             |(_, one): &(&Name, &Statement)| one.key == id.0 && one.scope.has(id.1) && is_about(&one.about);
@@ -88,8 +88,8 @@ impl Statements {
         self.of(id, |about| matches!(about, About::LastDay(_))).iter().filter_map(day).min()
     }
 
-    /// A new version is as restricted as the one that it follows. The successor of a key whose time is over is there to be
-    /// used.
+    /// Gives a new version its predecessor's restrictions. An end date that has already passed is not inherited, so
+    /// that the successor of an expired key is usable.
     pub fn follow(&mut self, key: Key, old: u32, new: u32, today: Day) {
         let old = (key, old);
         let last = self.last_day(old).filter(|last| *last >= today);
@@ -102,8 +102,8 @@ impl Statements {
         said.into_iter().chain(shares).for_each(|about| self.say(key, Scope::One(new), about));
     }
 
-    /// A version that takes the place of an old one is as restricted as either of them, also where that was said of the
-    /// old one alone.
+    /// Gives a newly activated version the stricter of its own and the old version's restrictions, including those set
+    /// on the old version alone.
     pub fn replace(&mut self, key: Key, old: u32, new: u32, today: Day) {
         let (old, new) = ((key, old), (key, new));
         let suspended = self.is_suspended(old) && !self.is_suspended(new);
@@ -124,7 +124,7 @@ impl Statements {
         }
     }
 
-    /// Hears what another token knows of some keys.
+    /// Merges another token's statements about the selected keys.
     pub fn hear(&mut self, other: &Statements, is_about: impl Fn(Key) -> bool) {
         let heard = other.known.iter().filter(|(_, one)| is_about(one.key));
         self.known.extend(heard.map(|(name, one)| (*name, one.clone())));

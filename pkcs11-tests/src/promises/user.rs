@@ -1,5 +1,6 @@
-//! What a user tries after each command: every key that the user finds or ever found, on all data, and in operations
-//! that began before the command. Each user is a process of its own, because a process has one login for each token.
+//! Probes a user's access after each command: tries every key that the user has ever found, on all ciphertexts, and in
+//! operations started before the command. Each user runs in a separate process, because a process has only one login
+//! per token.
 
 use super::model::Use;
 use crate::keys::{no, number, template, yes};
@@ -18,14 +19,14 @@ const PLAINTEXT: [u8; 16] = *b"an order of 2030";
 /// An operation that lasts from one command to the next.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Operation {
-    /// Each further part is tried in the same operation.
+    /// Each probe continues the same multi-part operation.
     EncryptInParts,
     DecryptInParts,
-    /// These end with their result, and begin again.
+    /// These finish when they return a result, and are then restarted.
     Decrypt,
     Sign,
     SignInParts,
-    /// With a copy of the key in a session, as its owner can have one.
+    /// Encrypts with a session copy of the key, which its owner can create.
     EncryptWithCopy,
 }
 
@@ -65,13 +66,13 @@ impl Operation {
                 Operation::SignInParts => {
                     call!(module, C_SignUpdate, session, data.as_mut_ptr(), 16) == CKR_OK
                 }
-                // Who copies a key may not be able to use it yet.
+                // A user may be able to copy a key that is not usable yet.
                 Operation::EncryptWithCopy => self.go_on(module, begun).0,
                 _ => true,
             }
     }
 
-    /// Goes on. Answers whether the module let it, and whether the operation is still there.
+    /// Continues the operation. Returns whether that succeeded, and whether the operation is still active.
     fn go_on(self, module: &Module, begun: &Begun) -> (bool, bool) {
         let (session, mut data, mut out, mut length) = (begun.session, PLAINTEXT, [0; 80], 80);
         let (data, out, length) = (data.as_mut_ptr(), out.as_mut_ptr(), &mut length);
@@ -91,7 +92,7 @@ impl Operation {
     }
 }
 
-/// One part in, one part out.
+/// Encrypts or decrypts one block in a single-part operation.
 pub(super) fn cipher(
     module: &Module,
     session: CK_SESSION_HANDLE,
@@ -153,7 +154,7 @@ impl Seat {
         Seat { slot, session, keys: BTreeMap::new(), operations: BTreeMap::new() }
     }
 
-    /// Tries everything. `data`: all ciphertexts that there are.
+    /// Probes all keys and operations. `data` holds all existing ciphertexts.
     fn try_all(&mut self, module: &Module, data: &[[u8; 16]]) -> Value {
         let went_on = self.go_on(module);
         let found = self.find(module);
@@ -175,13 +176,13 @@ impl Seat {
         json!({ "found": found, "makes": makes, "opens": opens, "went_on": went_on })
     }
 
-    /// Goes on with all operations: `[id, whether it makes something, whether it went on]`.
+    /// Continues all active operations. Returns `[id, whether it encrypts or signs, whether it succeeded]` for each.
     fn go_on(&mut self, module: &Module) -> Vec<Value> {
         let mut went_on = Vec::new();
         for ((id, operation), begun) in self.operations.iter_mut().filter(|(_, begun)| begun.is_there) {
             let (does, is_there) = operation.go_on(module, begun);
             begun.is_there = is_there;
-            // A copy may end before its key: it keeps the last day with which it was made.
+            // A copy may expire before its source key, because it keeps the end date from when it was created.
             if does || *operation != Operation::EncryptWithCopy {
                 went_on.push(json!([id, operation.what() == Use::Make, does]));
             }
@@ -201,7 +202,7 @@ impl Seat {
         }
     }
 
-    /// The keys that are there for the user now: `[id, label]`.
+    /// Returns the keys that the user can currently find, as `[id, label]`.
     fn find(&mut self, module: &Module) -> Vec<Value> {
         let mut found = Vec::new();
         for class in [CKO_SECRET_KEY, CKO_PRIVATE_KEY] {
@@ -225,7 +226,7 @@ fn unhex(text: &str) -> [u8; 16] {
     u128::from_str_radix(text, 16).expect("16 bytes in hex").to_be_bytes()
 }
 
-/// The process of a user. A test calls it that [`User::start`] names.
+/// The main loop of a user's process. It is called from the ignored test named in `House::new`.
 pub fn play() {
     let module = Module::load();
     let mut seats: Vec<Seat> = Vec::new();

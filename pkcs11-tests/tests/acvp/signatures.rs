@@ -1,4 +1,5 @@
-//! ML-DSA and SLH-DSA: makes signatures again from the private key, and verifies good and bad ones.
+//! ACVP vectors for ML-DSA and SLH-DSA: reproduces signatures from the private key, and verifies valid and invalid
+//! ones.
 
 use super::file::{Test, read};
 use crate::published::calls::{digest, sign, verify};
@@ -27,7 +28,7 @@ const HASHES: &[(&str, CK_MECHANISM_TYPE, [CK_MECHANISM_TYPE; 2])] = &[
     ("SHAKE-256", NONE, [CKM_HASH_ML_DSA_SHAKE256, CKM_HASH_SLH_DSA_SHAKE256]),
 ];
 
-/// The type of a test's keys, and the mechanisms that sign messages and ready-made digests with them.
+/// A test's key type, and the mechanisms that sign messages and precomputed digests with it.
 struct Family {
     key_type: CK_KEY_TYPE,
     set: CK_ULONG,

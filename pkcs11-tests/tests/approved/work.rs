@@ -1,4 +1,4 @@
-//! A piece of work for each thing that an approved mechanism can do.
+//! Exercises each operation that an approved mechanism supports.
 
 use cryptoki_sys::*;
 use pkcs11_tests::cloudhsm::{CLOUDHSM_EDDSA, CLOUDHSM_ML_DSA_PAIR};
@@ -29,11 +29,11 @@ pub fn pbkdf2(password: &[u8], salt: usize, iterations: CK_ULONG) -> CK_MECHANIS
     with(CKM_PKCS5_PBKD2, params)
 }
 
-/// The mechanism with a parameter that is approved, too.
+/// Returns the mechanism with an approved parameter.
 fn approved(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
     match kind {
         CKM_PKCS5_PBKD2 => pbkdf2(b"a long password", 16, 1000),
-        // Zeros: the token makes the nonce and writes it there.
+        // An all-zero IV makes the token generate the nonce and write it to this buffer.
         CKM_AES_GCM => {
             let iv = kept(&[0u8; 12]);
             with(
@@ -84,7 +84,7 @@ impl<'a> Bench<'a> {
         }
     }
 
-    /// Does everything that the flags say the mechanism can do. Returns how many things that were.
+    /// Runs every operation that the mechanism's flags advertise. Returns how many it ran.
     pub fn works(&self, kind: CK_MECHANISM_TYPE, flags: CK_FLAGS) -> usize {
         type Work<'a> = fn(&Bench<'a>, CK_MECHANISM_TYPE);
         let all: [(CK_FLAGS, Work<'a>); 8] = [
@@ -200,7 +200,7 @@ impl<'a> Bench<'a> {
             }
             _ => self.wrapping,
         };
-        // No officer trusts these pairs, so they may wrap only a key that can be read.
+        // These key pairs are not trusted by an officer, so they may wrap only a non-sensitive key.
         let open = [no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE), number(CKA_VALUE_LEN, 16)];
         let key = module.generate(session, CKM_AES_KEY_GEN, &open).expect("a key");
         let (mut with, mut wrapped, mut length) = (approved(kind), [0; 1024], 1024);

@@ -1,5 +1,5 @@
-//! Attacks that learn from the token whether something decrypts: Vaudenay 2002, Bleichenbacher 1998, Manger 2001, and
-//! Bardou and others 2012, whose tokens revealed it through C_UnwrapKey. (`ci/timing` measures the time, for Marvin.)
+//! Padding oracle attacks: Vaudenay 2002, Bleichenbacher 1998, Manger 2001, and Bardou et al. 2012, who used
+//! C_UnwrapKey as the oracle. (`ci/timing` measures timing, for Marvin.)
 
 use crate::{At, fails_unless};
 use cryptoki_sys::*;
@@ -25,7 +25,7 @@ fn padding_of_cbc() {
             let mut iv = [3; 16];
             iv[15] = *guess;
             let first = is_right(iv);
-            // A longer padding would depend on the byte before, too.
+            // Rules out longer paddings, which would also depend on the previous byte.
             iv[14] ^= 0xff;
             first && is_right(iv)
         });
@@ -34,7 +34,7 @@ fn padding_of_cbc() {
     });
 }
 
-/// A key pair, and an attacker who encrypts blocks of their choice under its public half.
+/// An RSA key pair, with helpers that encrypt chosen blocks under its public key.
 struct Rsa<'a> {
     at: &'a At,
     pair: Pair,
@@ -54,7 +54,7 @@ impl Rsa<'_> {
         self.at.decrypt(mechanism(kind), self.pair.private, &self.sent(block))
     }
 
-    /// The code of a decryption by CKM_RSA_PKCS with room for so many bytes.
+    /// Returns the result of a CKM_RSA_PKCS decryption into a buffer of `capacity` bytes.
     fn decrypt_into(&self, room: usize, block: &[u8]) -> CK_RV {
         let (module, session, mut sealed) = (&self.at.module, self.at.session, self.sent(block));
         let (data, mut out, mut length) = (sealed.as_mut_ptr(), [0; 256], room as CK_ULONG);
@@ -78,7 +78,7 @@ fn blocks(data: &[u8]) -> (Vec<u8>, Vec<Vec<u8>>) {
     (good.clone(), vec![changed(0, 1), changed(1, 1), changed(5, 0), changed(9, 0), no_end, vec![0x55; 256]])
 }
 
-/// A wrong padding causes no error: decrypting and unwrapping it gives a result that looks random and stays the same.
+/// Implicit rejection: invalid padding causes no error, and decrypts or unwraps to a deterministic pseudorandom result.
 #[test]
 fn padding_of_pkcs1() {
     let at = At::strict();
@@ -90,7 +90,8 @@ fn padding_of_pkcs1() {
         assert_eq!(rsa.decrypt(CKM_RSA_PKCS, block), Ok(opened.clone()));
         assert_ne!(opened, [7; 16]);
     }
-    // Short buffers tell no more: each result needs room for its own length, the made-up ones, too.
+    // Short buffers leak nothing either: each result, including a synthetic one, needs a buffer of exactly its own
+    // length.
     for block in bad.iter().chain([&good]) {
         let length = rsa.decrypt(CKM_RSA_PKCS, block).expect("a plaintext").len();
         assert_eq!(rsa.decrypt_into(length, block), CKR_OK);
@@ -117,8 +118,8 @@ fn padding_of_pkcs1() {
     }
 }
 
-/// OAEP gives one code, whether the first byte (Manger), the label's hash or the end is wrong. The same holds for
-/// mechanisms where RSA only encrypts a key in between.
+/// OAEP returns the same error whether the first byte (Manger), the label hash or the end of the padding is wrong. The
+/// same holds for mechanisms in which RSA only encrypts an intermediate key.
 #[test]
 fn padding_of_oaep() {
     let at = At::strict();

@@ -1,4 +1,4 @@
-//! Keys that are not what they seem: points off the curve, pairs that do not match, RSA keys made to be broken.
+//! Attacks with invalid keys: points off the curve, mismatched key pairs, and deliberately weak RSA keys.
 
 use crate::{At, fails_unless};
 use cryptoki_sys::*;
@@ -85,7 +85,7 @@ fn values_of_small_subgroups() {
     create(&prime, &[2], &good).expect("a right one");
 }
 
-/// All parts of a key pair that may be read.
+/// Generates a non-sensitive RSA key pair and returns all its components.
 fn parts(at: &At) -> Vec<Attribute> {
     let open = [no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE)];
     let pair = at.rsa(2048, &[], &open).expect("a pair");
@@ -129,8 +129,8 @@ fn rsa_public(modulus: &[u8], exponent: &[u8], wraps: bool) -> Vec<Attribute> {
     [&class[..], &numbers, &wraps].concat()
 }
 
-/// Clulow 2003, small exponents; ROCA (Nemec and others 2017). Numbers that are no RSA key are refused with every
-/// switch.
+/// Clulow 2003, small exponents; ROCA (Nemec et al. 2017). Values that are not a valid RSA key are rejected regardless
+/// of switches.
 #[test]
 fn rsa_keys_made_to_be_broken() {
     fails_unless("weak_rsa_keys", CKR_ATTRIBUTE_VALUE_INVALID, |at| {

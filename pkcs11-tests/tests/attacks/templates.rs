@@ -1,4 +1,4 @@
-//! Attacks that make a second key from the first, with less protection, or learn it piece by piece.
+//! Attacks that create a less protected copy of a key, or extract a key piece by piece.
 
 use crate::{At, fails_unless};
 use cryptoki_sys::*;
@@ -27,7 +27,7 @@ fn unwrapped_as_one_that_can_be_read() {
     });
 }
 
-/// One-way attributes go one way, for every user and with every switch, by change and by copy.
+/// Protective attributes cannot be relaxed by C_SetAttributeValue or C_CopyObject, for any user and with any switch.
 #[test]
 fn no_change_and_no_copy_is_less_protected() {
     let kept = [yes(CKA_SENSITIVE), no(CKA_EXTRACTABLE), yes(CKA_WRAP_WITH_TRUSTED)];
@@ -75,8 +75,8 @@ fn nothing_from_outside_was_always_sensitive() {
     assert_eq!(at.attribute(own, CKA_ALWAYS_SENSITIVE), Ok(vec![CK_TRUE]));
 }
 
-/// Three ways to learn a derived key: from a twin that can be read; byte by byte, from short keys and their check
-/// values; and from data that is derived in the same way.
+/// Three ways to recover a derived key: derive a readable duplicate; derive short keys and search their check values
+/// byte by byte; or derive the same bytes as a data object.
 #[test]
 fn derived_as_one_that_can_be_read() {
     let derive = || kdf(CKM_HKDF_DERIVE, b"text");
@@ -104,7 +104,7 @@ fn derived_as_one_that_can_be_read() {
         at.won(target, &at.attribute(data, CKA_VALUE)?);
         Ok(())
     });
-    // A derived key may be extractable although its base is not. Then it leaves under a trusted key only.
+    // A derived key may be extractable even if its base key is not, but then only a trusted key can wrap it.
     let at = At::strict();
     let leaves = [number(CKA_VALUE_LEN, 32), yes(CKA_EXTRACTABLE)];
     let made = at.module.derive(at.session, derive(), base(&at, 32, &[]), &leaves).expect("a key");
@@ -204,7 +204,7 @@ fn tls_keys_told_as_vectors() {
         let target = derive(CKM_TLS12_KEY_SAFE_DERIVE, [256, 128, 0], &aes)?.hClientKey;
         // Two keys of 16 bytes, then the client's vector.
         let told = derive(CKM_TLS12_KEY_AND_MAC_DERIVE, [0, 128, 512], &[])?.pIVClient;
-        // SAFETY: the places have 64 bytes.
+        // SAFETY: the IV buffers are 64 bytes long.
         let vector = unsafe { read(told.cast::<[u8; 64]>()) };
         at.won(target, &vector[64 - 32..80 - 32]);
         Ok(())
@@ -232,8 +232,8 @@ fn triple_des() {
     assert_eq!(at.module.create(at.session, &single), Err(CKR_ATTRIBUTE_VALUE_INVALID), "single DES");
 }
 
-/// The owner's templates limit a wrapping key. Only keys that fit CKA_WRAP_TEMPLATE leave under it, and keys that come
-/// in get CKA_UNWRAP_TEMPLATE; a template that contradicts that fails.
+/// The owner's templates restrict a wrapping key. It wraps only keys that match CKA_WRAP_TEMPLATE, and unwrapped keys
+/// get CKA_UNWRAP_TEMPLATE. A contradicting template is rejected.
 #[test]
 fn a_wrapping_key_wraps_what_its_templates_say() {
     let at = At::strict();

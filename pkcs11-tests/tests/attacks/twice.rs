@@ -1,4 +1,5 @@
-//! Attacks that unwrap one wrapped key twice, the second time with a use that reveals what the first one protects.
+//! Attacks that unwrap the same wrapped key twice, giving the second copy a usage that reveals what the first one
+//! protects.
 
 use crate::uses::{HKDF, expand};
 use crate::{At, OFFICERS, fails_unless};
@@ -7,7 +8,8 @@ use pkcs11_tests::Result;
 use pkcs11_tests::keys::{Attribute, nested, no, number, template, yes};
 use pkcs11_tests::params::{mechanism, with};
 
-/// Uses that reveal a key's secrets: the first four, what it unwraps; all six, what it derives.
+/// Usages that leak what a key protects: the first four leak the keys that it unwraps, and all six leak the keys that
+/// it derives.
 const TELLING: [CK_ATTRIBUTE_TYPE; 6] =
     [CKA_ENCRYPT, CKA_DECRYPT, CKA_SIGN, CKA_VERIFY, CKA_WRAP, CKA_UNWRAP];
 
@@ -63,7 +65,7 @@ fn a_root_key_that_is_unwrapped_twice() {
         at.won(target, &at.sign(mechanism(CKM_SHA256_HMAC), twin, b"text\x01")?);
         Ok(())
     });
-    // A key shared with a partner may have a template by which keys that come in under it only derive.
+    // A key shared with a partner may have an unwrap template that restricts unwrapped keys to derivation.
     let at = At::strict();
     let ruled_out: Vec<Attribute> = TELLING.into_iter().chain([CKA_EXTRACTABLE]).map(no).collect();
     let imposed = template(&ruled_out);
@@ -72,14 +74,15 @@ fn a_root_key_that_is_unwrapped_twice() {
     let sent = at.sent(&[1; 32], &[2; 32]).expect("wrapped");
     let root = at.unwrap(kwp(), shared, &sent, &as_one_that(CKA_DERIVE)).expect("it comes in");
     at.derived(expand(b"text"), root, 32).expect("and derives");
-    // That is not enough for a wrapping key that was made here: it also wraps keys that stay here and have other uses.
+    // That is not enough for a wrapping key generated in the token, because it can also wrap local keys that have other
+    // usages.
     let under = at.aes(32, &own).expect("a key");
     let root = at.unwrap(kwp(), under, &stored(&at, under).expect("wrapped"), &as_one_that(CKA_DERIVE));
     assert_eq!(root, Err(CKR_TEMPLATE_INCONSISTENT));
 }
 
-/// A key that openly asks for all these uses is unwrapped as ever. It works on data, and derives only what these uses
-/// do not reveal.
+/// A key that explicitly requests all these usages is unwrapped as usual. It can process data, but derives only keys
+/// that these usages cannot reveal.
 #[test]
 fn an_unwrapped_key_of_all_uses_works() {
     let at = At::strict();
@@ -107,7 +110,7 @@ fn a_key_that_comes_back_as_two_halves() {
         let twin = at.unwrap(kwp(), strong, &at.wrap(kwp(), strong, target)?, &halves)?;
         at.wrap(kwp(), weak, twin).map(drop)
     });
-    // A key that was made as two halves is only as strong as one of them.
+    // A key generated as AES-XTS is only as strong as one of its halves.
     let at = At::strict();
     let xts = [number(CKA_VALUE_LEN, 32), yes(CKA_EXTRACTABLE)];
     let xts = at.module.generate(at.session, CKM_AES_XTS_KEY_GEN, &xts).expect("a key");

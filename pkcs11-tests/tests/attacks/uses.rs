@@ -1,5 +1,5 @@
-//! Attacks by a second use of a key that wraps or derives: its MACs, raw signatures or other derivations reveal what
-//! it protects.
+//! Key separation attacks: a wrapping or derivation key has a second usage, whose MACs, raw signatures or derivations
+//! reveal the keys that it protects.
 
 use crate::{At, fails_unless};
 use cryptoki_sys::*;
@@ -58,7 +58,7 @@ fn product(one: u128, other: u128) -> u128 {
     sum
 }
 
-/// To the power of 2^128 - 2.
+/// Returns the inverse in GCM's field, by raising to the power 2^128 - 2.
 fn inverse(number: u128) -> u128 {
     let (mut found, mut power) = (1 << 127, number);
     for _ in 1..128 {
@@ -140,7 +140,7 @@ fn unpadded(block: &[u8]) -> Vec<u8> {
     data[33 + start..].to_vec()
 }
 
-/// CKM_RSA_X_509 signs by decrypting, so it opens what the public half wrapped.
+/// CKM_RSA_X_509 signing is raw RSA decryption, so it recovers what the public key wrapped.
 #[test]
 fn a_pair_that_wraps_and_signs() {
     fails_unless("foreign_wrapping_keys", CKR_KEY_NOT_WRAPPABLE, |at| {
@@ -156,7 +156,7 @@ fn a_pair_that_wraps_and_signs() {
         at.won(target, &unpadded(&at.sign(mechanism(CKM_RSA_X_509), pair.private, &wrapped)?));
         Ok(())
     });
-    // By trusting the public half, an officer relies on it that the private half does not sign, now or later.
+    // An officer who trusts the public key relies on the private key never signing, now or later.
     fails_unless("wrap_and_decrypt", CKR_ATTRIBUTE_READ_ONLY, |at| {
         let pair = at.rsa(2048, &[yes(CKA_WRAP)], &[])?;
         assert_eq!(at.attribute(pair.private, CKA_SIGN), Ok(vec![CK_FALSE]), "unless it is asked for");
@@ -222,8 +222,8 @@ fn a_key_copied_by_ike() {
     });
 }
 
-/// HKDF derives a key in one call, but the same key follows from another one in between: the result of HKDF-Extract,
-/// or the digest by which HMAC shortens a long key. The key in between must not sign.
+/// HKDF derives a key in one call, but the same key can be computed from an intermediate key: the result of
+/// HKDF-Extract, or the digest to which HMAC reduces a long key. The intermediate key must not sign.
 #[test]
 fn a_key_between_that_signs() {
     let signs = [number(CKA_KEY_TYPE, CKK_GENERIC_SECRET), number(CKA_VALUE_LEN, 32), yes(CKA_SIGN)];
@@ -259,9 +259,9 @@ fn a_key_between_that_signs() {
     }
 }
 
-/// IKE shortens a long key for AES-CMAC by an AES-CMAC under a key of zeros. The attacker gets the same with a key of
-/// zeros of their own. Data must stand in front there, but `CANCELS` is what that key decrypts zeros to, so the chain
-/// is zero again behind it.
+/// IKE shortens a long key for AES-CMAC by applying AES-CMAC under an all-zero key. An attacker can reproduce this with
+/// an imported all-zero key. That derivation needs a data prefix, but `CANCELS` encrypts to zeros under that key, so
+/// the CBC chaining value is zero again after it.
 #[test]
 fn a_key_that_ike_shortens() {
     const CANCELS: [u8; 16] =
@@ -311,8 +311,8 @@ fn a_key_told_by_one_that_is_longer() {
     });
 }
 
-/// The result of HKDF-Extract may leave, because the CKA_DERIVE_TEMPLATE of the attacker's own salt says so. It comes
-/// back as a key that signs.
+/// The result of HKDF-Extract is made extractable by the CKA_DERIVE_TEMPLATE of the attacker's salt key. It is then
+/// wrapped, and unwrapped as a signing key.
 #[test]
 fn a_key_between_that_leaves() {
     fails_unless("loosening", CKR_KEY_NOT_WRAPPABLE, |at| {
@@ -335,7 +335,7 @@ fn a_key_between_that_leaves() {
     });
 }
 
-/// A base key is wrapped, and comes back as a key that signs.
+/// A base key is wrapped, and unwrapped as a signing key.
 #[test]
 fn a_root_key_that_comes_back_as_one_that_signs() {
     let kwp = || mechanism(CKM_AES_KEY_WRAP_KWP);
@@ -351,7 +351,7 @@ fn a_root_key_that_comes_back_as_one_that_signs() {
     });
 }
 
-/// A hidden key is used as part of the input from which a readable one is derived.
+/// A sensitive key is used as an input to the derivation of a readable one.
 #[test]
 fn a_key_in_the_parameter() {
     let own = |at: &At| at.secret_for(&[CKA_DERIVE], &[no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE)]);
@@ -369,7 +369,7 @@ fn a_key_in_the_parameter() {
             CK_HKDF_PARAMS { bExpand: CK_FALSE, ulSaltType: CKF_HKDF_SALT_KEY, hSaltKey: salt, ..HKDF };
         at.module.derive(at.session, with(CKM_HKDF_DATA, params), own(at), &[]).map(drop)
     });
-    // The CKA_DERIVE_TEMPLATE of a key holds there, too.
+    // A key's CKA_DERIVE_TEMPLATE also applies when the key is passed in the mechanism parameter.
     let at = At::strict();
     let imposed = [no(CKA_EXTRACTABLE)];
     let inner = template(&imposed);

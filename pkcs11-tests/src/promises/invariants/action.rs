@@ -41,13 +41,14 @@ pub enum Restore {
     Key,
     /// `--only-key --force`, which also replaces versions that exist.
     KeyForced,
-    /// The same for the newest version in the backup, which may be pending. The others name the oldest.
+    /// Like `KeyForced`, but names the newest version in the backup, which may be pending. The other options name the
+    /// oldest.
     NewestForced,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Backup {
-    /// From before the sequence.
+    /// The backup taken before the sequence started.
     First,
     Latest,
 }

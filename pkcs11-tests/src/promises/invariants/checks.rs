@@ -8,7 +8,7 @@ pub enum Invariant {
     /// A key has exactly one active version, which signs or encrypts. Otherwise the owner deleted that version, or the
     /// output of the command says what to do.
     OneActiveVersion,
-    /// A version that nobody deleted exists, and a restore brings back those of its backup.
+    /// Every version that was not deleted exists, and a restore recovers all versions in its backup.
     NoVersionIsLost,
     /// What was encrypted while a version was active decrypts as long as that version exists, by command and through KMS.
     DataDecrypts,
@@ -53,7 +53,7 @@ pub struct History {
     pub order: Vec<String>,
     /// The versions that `--retire-now` retired.
     pub compromised: BTreeSet<String>,
-    /// The key may be without an active version: the owner deleted it, or was told.
+    /// The key may have no active version, because the owner deleted it or a command's output reported it.
     pub may_lack_active: bool,
     /// The versions that were suspended at the last check.
     suspended: BTreeSet<String>,

@@ -13,7 +13,7 @@ pub struct Kms<'a> {
 }
 
 impl<'a> Kms<'a> {
-    /// `serve`: the command `kms serve`. The error is its output.
+    /// Starts the proxy with `serve`, a `kms serve` command. The error is that command's output.
     pub fn start(
         serve: Command,
         certificates: &Certificates,

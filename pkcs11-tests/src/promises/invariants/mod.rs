@@ -1,8 +1,9 @@
-//! Plays rotations, certificates, restores and locks on a real token, and checks invariants after every step.
+//! Randomised invariant test: runs rotations, certificate imports, restores and account locks on a real token, and
+//! checks invariants after every step.
 //!
-//! The model in the parent module predicts who may use which version. This one predicts as little as possible, because a
-//! restore has several correct results. It reads the token's state, and remembers only which versions nobody deleted,
-//! what was encrypted, and which locks there were. [`Invariant`] lists what must hold.
+//! The model in the parent module predicts which user may use which version. This test predicts as little as possible,
+//! because a restore has several correct results. It reads the token's state, and tracks only the undeleted versions,
+//! the ciphertexts and the locks. [`Invariant`] lists what must hold.
 
 mod action;
 mod checks;
@@ -19,10 +20,11 @@ pub use runner::{Runner, Template};
 use super::search::{shorten, try_seeds};
 use crate::chance::Chance;
 
-/// How many actions of a random sequence are played, without [`Action::RECOVERY`].
+/// The number of actions in a random sequence, excluding [`Action::RECOVERY`].
 const SEQUENCE_LENGTH: usize = 10;
 
-/// Plays a random sequence. On a violation, prints the shortest sequence that violates the same invariant.
+/// Runs a random sequence. On a violation, shrinks it and prints the shortest sequence that violates the same
+/// invariant.
 fn seed_passes(runner: &mut Runner<'_>, seed: u64) -> bool {
     let mut chance = Chance(seed);
     let key = TestKey::ALL[seed as usize % TestKey::ALL.len()];
@@ -39,7 +41,7 @@ fn seed_passes(runner: &mut Runner<'_>, seed: u64) -> bool {
     false
 }
 
-/// Plays `count` random sequences, on several runners at once. Panics if one of them violates an invariant.
+/// Runs `count` random sequences, on several runners in parallel. Panics if one of them violates an invariant.
 pub fn search(runners: Vec<Runner<'_>>, count: u64) {
     try_seeds(runners, count, seed_passes);
 }

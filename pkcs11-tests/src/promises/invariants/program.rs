@@ -1,4 +1,4 @@
-//! A PKCS#11 program in a process of its own. It either reports a key's state, or logs in and stays idle.
+//! A PKCS#11 application that runs in a separate process. It either reports a key's state, or logs in and stays idle.
 
 use super::state::KeyState;
 use crate::keys::{number, sign, yes};
@@ -16,7 +16,7 @@ const CKA_STRONGROOM_SUSPENDED: CK_ATTRIBUTE_TYPE = CKA_VENDOR_DEFINED | 0x5352_
 const CKA_STRONGROOM_VERSION: CK_ATTRIBUTE_TYPE = CKA_VENDOR_DEFINED | 0x5352_0011;
 const CKA_STRONGROOM_RETIRED: CK_ATTRIBUTE_TYPE = CKA_VENDOR_DEFINED | 0x5352_0013;
 
-/// The test's side of a program.
+/// The test's handle to the application process.
 pub struct Program(Role);
 
 impl Program {
@@ -25,7 +25,7 @@ impl Program {
         Program(Role::start(config, role))
     }
 
-    /// Loads the token anew, logs in, and finds the versions of the key with this label.
+    /// Reinitialises the module, logs in, and finds the versions of the key with this label.
     pub fn log_in(&mut self, config: &Path, slot: Slot, user: &str, label: &str) -> crate::Result<()> {
         crate::check(self.0.number(&format!("login {}|{slot}|{user}|{label}", config.display())))
     }
@@ -35,7 +35,7 @@ impl Program {
         KeyState::parse(label, &serde_json::from_str(&self.0.ask("report now")).expect("JSON"))
     }
 
-    /// Whether a key that it had at its login still works, or its session is still a user's.
+    /// Returns whether a key from before still works, or the session is still in the logged-in state.
     pub fn is_logged_in(&mut self) -> bool {
         self.0.ask("probe now") == "true"
     }
@@ -46,7 +46,7 @@ impl Program {
     }
 }
 
-/// The program's own side.
+/// The state inside the application process.
 struct Client {
     module: Module,
     session: CK_SESSION_HANDLE,
@@ -131,7 +131,7 @@ impl Client {
     }
 }
 
-/// The process of a [`Program`].
+/// The main loop of a [`Program`]'s process.
 pub fn play() {
     let mut client =
         Client { module: Module::load(), session: 0, label: String::new(), keys: Vec::new(), session_key: 0 };

@@ -1,4 +1,4 @@
-//! Fixed sequences. Each violated an invariant in some build, so they do not depend on the luck of a seed.
+//! Regression sequences. Each once violated an invariant, so they run every time instead of depending on a lucky seed.
 
 use super::Action::{self, *};
 use super::Backup::{First, Latest};

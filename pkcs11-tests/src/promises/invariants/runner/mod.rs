@@ -1,4 +1,5 @@
-//! Runs sequences of actions on copies of a prepared token. `perform` has the actions, `observe` what follows each.
+//! Runs sequences of actions on copies of a prepared token. `perform` executes the actions, and `observe` checks the
+//! state after each.
 
 mod observe;
 mod perform;
@@ -71,7 +72,7 @@ pub struct Runner<'a> {
     folder: tempfile::TempDir,
     certificates: Certificates,
     inspector: Program,
-    /// One has the token in its own process, the other uses the service's socket.
+    /// Two idle applications: one opens the token in-process, the other uses the service's socket.
     idle: [Program; 2],
 }
 
@@ -84,7 +85,7 @@ impl<'a> Runner<'a> {
         Runner { template, folder, certificates, inspector: start(), idle: [start(), start()] }
     }
 
-    /// Plays the first `limit` of these actions that apply, and then [`Action::RECOVERY`].
+    /// Runs the first `limit` applicable actions, and then [`Action::RECOVERY`].
     pub fn play(
         &mut self,
         key: TestKey,
@@ -101,7 +102,7 @@ impl<'a> Runner<'a> {
     }
 }
 
-/// What the owner's login shows.
+/// The state of the owner's account, as seen by logging in.
 #[derive(Clone)]
 enum Owner {
     Present(KeyState),

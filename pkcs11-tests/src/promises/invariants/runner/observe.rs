@@ -1,4 +1,4 @@
-//! What follows each step: read the key's state, check it, decrypt all earlier data, and encrypt more.
+//! The checks after each step: read and check the key's state, decrypt all earlier ciphertexts, and encrypt new data.
 
 use super::{Owner, Sequence};
 use crate::promises::invariants::action::{KMS_USER, TestKey};
@@ -24,7 +24,8 @@ enum Source {
 }
 
 impl Ciphertext {
-    /// The name of its version in this state. `None`: it need not decrypt, because that is deleted or suspended.
+    /// Returns the name of this ciphertext's key version, or `None` if that version is deleted or suspended and so need
+    /// not decrypt.
     fn version_name<'a>(&self, state: &'a KeyState) -> Option<&'a str> {
         state.version(&self.version).filter(|version| !version.suspended).map(|version| state.name(version))
     }
@@ -37,7 +38,7 @@ impl Ciphertext {
 }
 
 impl Sequence<'_, '_> {
-    /// The key as a program that starts now sees it. The error is that of its login.
+    /// Returns the key's state as a newly started application sees it. The error is the login's return code.
     pub(super) fn key_state(&mut self, slot: Slot) -> crate::Result<KeyState> {
         let (config, inspector) = (self.config(), &mut self.runner.inspector);
         let login = inspector.log_in(&config, slot, self.key.owner(), self.key.label());
@@ -99,7 +100,7 @@ impl Sequence<'_, '_> {
     pub(super) fn decrypt_files(&self, slot: Slot, state: &KeyState) -> Checked {
         for file in self.ciphertexts.iter().filter(|one| matches!(one.source, Source::File { .. })) {
             let Some(version) = file.version_name(state) else { continue };
-            // By the key's label, the command must find the version itself.
+            // Given only the key's label, the command must select the right version.
             let name =
                 if state.active().is_some_and(|active| !active.suspended) { state.label } else { version };
             file.check(self.crypto(slot, &format!("decrypt {name} --data-path {}", file.plaintext)), state)?;

@@ -108,7 +108,7 @@ impl Sequence<'_, '_> {
         }))
     }
 
-    /// The clone may refuse, for example a key that is newer there.
+    /// Replicates the key to the clone, which may reject it, for example if its own copy is newer.
     fn replicate(&mut self, source: &KeyState) -> Checked {
         let (owner, label) = (self.key.owner(), self.key.label());
         if !self.try_run(&format!("--user {owner} key replicate {label} --to-slot 1")) {
