@@ -1,5 +1,5 @@
-//! Programs on other machines: how these become clients and cease to be, and whom both ends believe. Where a test has several
-//! hosts, they are services on one token's file; `cluster_hosts` has those of a cluster.
+//! Tests remote clients: enrolment, revocation, mutual authentication and failover. Where a test has several hosts,
+//! they are services that share one token file; `cluster_hosts` tests the hosts of a cluster.
 
 #[path = "hosts/enrolment.rs"]
 mod enrolment;
@@ -43,12 +43,12 @@ impl Site {
         invite(&self.config, name, &[&self.hosts[0].address], &[])
     }
 
-    /// The configuration of a machine that has none yet.
+    /// Returns the configuration path for a machine that has not been configured yet.
     fn machine(&self, name: &str) -> PathBuf {
         self.folder.path().join(name).join("config.toml")
     }
 
-    /// The place of the one host that has connections.
+    /// Returns the index of the only host that has served calls.
     fn in_use(&self) -> usize {
         let used = |host: &usize| self.hosts[*host].service.is_some() && self.hosts[*host].calls() > 0;
         let used: Vec<usize> = (0..self.hosts.len()).filter(used).collect();
@@ -57,7 +57,7 @@ impl Site {
     }
 }
 
-/// A program that is logged in, with its session and the key.
+/// Loads the module as a client and logs in. Returns the module, the session and the signing key.
 fn signer(client: &Path) -> (Module, CK_SESSION_HANDLE, CK_OBJECT_HANDLE) {
     let module = program(client);
     let session = module.user();
@@ -155,11 +155,12 @@ fn a_client_reaches_its_own_users_and_slot_only() {
     assert_eq!(call!(module, C_CloseAllSessions, 0), CKR_OK);
     assert!(module.init_token(SO_PIN).is_err());
     answer(&site.config, &["key", "list"]);
-    // The command's request to open slot 1, after a handshake for slot 0.
+    // The CLI's request to open slot 1, sent after a TLS handshake for slot 0.
     let open = [&[0x82, 17, 0, 0, 0, 0xa2][..], b"\x64call\x64open\x64slot\x01"].concat();
     let refused = by_openssl(&host, &identity(&client), &open, 12);
     assert!(refused.windows(5).any(|word| word == b"error"), "{refused:?}");
-    // A user who is gone leaves a list that is not empty, and another one of that name is not in it.
+    // Deleting the user does not empty the client's list of allowed users, and a new user of the same name is not on
+    // it.
     answer(&site.config, &["user", "delete", "web"]);
     make_user(&site.config, "web", b"of-the-web");
     let session = module.session(RW).expect("a session");
@@ -172,7 +173,8 @@ fn a_client_reaches_its_own_users_and_slot_only() {
     assert!([&b"web:of-the-web"[..], PIN].iter().all(|pin| module.login(session, CKU_USER, pin).is_err()));
 }
 
-/// Sends these bytes with the key and the certificate in this file. Returns at most so many bytes of the answer.
+/// Sends `sent` through `openssl s_client`, with the key and certificate in the file `identity`. Returns at most
+/// `limit` bytes of the response.
 fn by_openssl(host: &Host, identity: &Path, sent: &[u8], most: u64) -> Vec<u8> {
     let mut openssl = Command::new("openssl");
     openssl
@@ -244,7 +246,7 @@ fn a_revoked_client_is_hung_up_on_and_no_backup_brings_it_back() {
     answer(&elsewhere, &["backup", "restore", backup, "--passphrase-file", passphrase]);
     assert_eq!(answer(&elsewhere, &["serve", "clients"])["clients"], serde_json::json!([]));
     [&site.config, &elsewhere].iter().for_each(|config| drop(answer(config, &["verify"])));
-    // A new line brings the machine back, and its program logs in anew.
+    // A new invitation re-enrols the machine, and its application has to log in again.
     let before = std::fs::read(&revoked).expect("its configuration");
     answer(&revoked, &["enroll", &site.invite("web1")]);
     assert_eq!(std::fs::read(&revoked).expect("its configuration"), before);
@@ -343,7 +345,7 @@ fn after_a_renewal_a_copy_of_the_token_is_no_host_and_tickets_have_ended() {
     let log = String::from_utf8(log.expect("the log").stdout).expect("text");
     [&before, &renewed].iter().for_each(|key| has(&log, key["fingerprint"].as_str().expect("text")));
 
-    // The thief holds the host's address, and cannot keep the client by that.
+    // Occupying the host's address does not let the thief keep the client once that trusts the new key.
     thief.restart(&[]);
     answer(&client, &["key", "list"]);
     has(&refusal(&client, &["enroll", "--trust", line]), "--force");
@@ -429,7 +431,7 @@ fn a_program_goes_on_at_the_next_host_when_one_dies_or_hangs() {
     });
 }
 
-/// Runs `work` in several threads, each with a session of its own, until all hosts have a login.
+/// Runs `work` in several threads, each with its own session, until every host has a login.
 fn at_all_hosts(site: &Site, module: &Module, work: impl Fn(CK_SESSION_HANDLE) + Sync) {
     soon("all hosts work", || {
         std::thread::scope(|scope| {
@@ -470,7 +472,7 @@ fn threads_are_spread_and_all_see_the_session_objects() {
     soon("its connections end", || site.hosts.iter().all(|host| host.connections().is_empty()));
 }
 
-/// The change goes to any host, and the use to the one with the session key.
+/// The change may go to any host, but the key is used on the host that holds the session key.
 #[test]
 fn what_a_call_changed_at_one_host_the_next_call_sees_at_another() {
     let site = Site::new(2);
@@ -543,7 +545,7 @@ fn an_unreadable_key_is_not_reported_as_a_missing_service() {
     let client = site.enroll("web1", &[]);
     let (log, text) = (client.with_file_name("log"), std::fs::read_to_string(&client).expect("text"));
     std::fs::write(&client, format!("log = {log:?}\n{text}")).expect("its configuration");
-    // Root could read a file of any mode.
+    // Use a directory, because root could read a file of any mode.
     std::fs::remove_file(identity(&client))
         .and_then(|()| std::fs::create_dir(identity(&client)))
         .expect("a folder");

@@ -1,5 +1,5 @@
-//! Keys and certificates that openssl made, imported by `strongroom key import` and `certificate import`: every form,
-//! what is refused and with which message, many at once, full disks and kill -9.
+//! Tests `strongroom key import` and `certificate import` with files from OpenSSL: every format, the errors for invalid
+//! files, bulk imports, full disks and `kill -9`.
 
 mod vault;
 
@@ -239,7 +239,7 @@ fn small_rsa_exponents_follow_the_tokens_option() {
         vault.said(&["key", "import", &file]);
         vault.signs(name, "sha256-rsa-pkcs", &format!("{name}.pub"));
     }
-    // The token takes a weak public key that only verifies.
+    // The token accepts a weak public key if it can only verify.
     vault.configure("");
     make(&vault, "old", "RSA -pkeyopt rsa_keygen_bits:1024 -pkeyopt rsa_keygen_pubexp:35");
     let said = vault.refused(1, &["key", "import", "old.pub", "--attributes", "wrap=true"]);
@@ -322,7 +322,7 @@ fn files_that_are_no_keys() {
     vault.write("more", [&der[..], &[0]].concat());
     refused("more", "damaged");
     let huge = std::fs::File::create(vault.path("huge")).expect("file");
-    // Nobody could read a file of this size to its end.
+    // The file is too large to be read to its end.
     huge.set_len(1 << 43).expect("a sparse file");
     refused("huge", "larger than 4 MiB");
     for words in [["pkcs12", "huge"], ["secret", "huge"]] {
@@ -337,7 +337,7 @@ fn files_that_are_no_keys() {
     assert_eq!(labels(&vault), ["twice", "twice"], "the halves of one pair");
     make(&vault, "other", EC);
     let pem = vault.read("other.pem");
-    // A file whose name is no text is imported like any other.
+    // A file whose name is not valid UTF-8 is imported like any other.
     let odd = PathBuf::from(OsStr::from_bytes(b"odd-\xff.pem"));
     std::fs::write(vault.folder().join(&odd), &pem).expect("file");
     let ran =
@@ -375,7 +375,7 @@ fn secrets_and_who_may_do_what() {
     vault.write("mac", said);
     vault.write("mac.b64", vault.openssl("base64 -A -in mac"));
     assert_eq!(text.as_bytes(), vault.read("mac.b64"));
-    // An officer imports no keys, a key cannot be shared with an unknown user, and a user cannot trust a key.
+    // An officer cannot import keys, a key cannot be shared with an unknown user, and a user cannot set CKA_TRUSTED.
     let officer = vault.refused(1, &[&hex[..], &["--user", "so", "--label", "x"]].concat());
     assert!(officer.contains("this needs a crypto user"), "{officer}");
     let nobody = vault.refused(1, &[&hex[..], &["--label", "x", "--share-with", "nobody"]].concat());
@@ -388,7 +388,7 @@ fn secrets_and_who_may_do_what() {
     assert_eq!(vault.events("create").len(), 3);
 }
 
-/// Makes a folder with this many keys.
+/// Generates `count` key files in the directory `many`, and returns their names.
 fn many(vault: &Vault, count: usize) -> Vec<String> {
     std::fs::create_dir(vault.path("many")).expect("folder");
     let names: Vec<_> = (0..count).map(|number| format!("key-{number:03}")).collect();
@@ -444,7 +444,7 @@ fn a_full_disk_and_kill_9_leave_whole_keys() {
         let vault = Vault::new();
         let (names, steps) = (many(&vault, 12), steps(&vault));
         let mut cut = 0;
-        // These steps are part of the login, of the first keys, and of the last ones.
+        // These I/O steps fall within the login, the first keys and the last keys.
         for at in [3, 15, 25, 35, 45] {
             let mut command = vault.command(&["--json", "key", "import", "pem", "many", "--skip-existing"]);
             let token = vault.path("token.db").canonicalize().expect("token");
@@ -458,7 +458,7 @@ fn a_full_disk_and_kill_9_leave_whole_keys() {
             let said = String::from_utf8_lossy(&[&ran.stdout[..], &ran.stderr].concat()).into_owned();
             assert!(mode == "full" || killed || ran.status.success(), "{mode} {at}: {said}");
             cut += usize::from(!ran.status.success());
-            // Every key that is there is complete: both halves, with the same id. The file is sound, too.
+            // Each imported pair has both its private and its public key, and the token file passes verification.
             vault.said(&["verify"]);
             let rows = vault.keys();
             for name in &names {

@@ -1,5 +1,5 @@
-//! `strongroom key import FILE`: files as people have them, made by ssh-keygen, openssl and keytool. For a file that
-//! cannot be read, the message names the command that converts it.
+//! Tests format detection in `strongroom key import FILE`, with files from ssh-keygen, openssl and keytool. For an
+//! unsupported file, the error message gives a command that converts it.
 
 mod vault;
 
@@ -101,7 +101,7 @@ fn the_file_says_what_it_is() {
     assert!(String::from_utf8_lossy(&shown).contains("Signature Algorithm: rsassaPss"));
 }
 
-/// The command that a message gives between backquotes.
+/// Extracts the command that a message suggests between backticks.
 fn advised(said: &str) -> String {
     let command = said.split('`').nth(1).unwrap_or_else(|| panic!("no command: {said}"));
     command.to_owned()
@@ -141,7 +141,7 @@ fn what_is_not_read_names_the_command_that_converts_it() {
     for name in names {
         let said = vault.refused(1, &["key", "import", name]);
         let command = advised(&said);
-        // The options here answer what the command would ask for at a terminal.
+        // These options supply the passwords that the command would prompt for.
         let words = match command.split_once(' ') {
             Some(("keytool", _)) => " -srcstorepass secretsecret -deststorepass secretsecret",
             _ if command.contains("pkcs12") => " -passin pass:secret",
@@ -162,7 +162,7 @@ fn what_is_not_read_names_the_command_that_converts_it() {
     assert!(vault.refused(1, &["key", "import", "strongroom.toml"]).contains("neither PEM nor DER"));
 }
 
-/// The characters of a key in hex would be another key, and a weaker one.
+/// Importing the hex characters as raw bytes would give a different, weaker key.
 #[test]
 fn a_secret_key_as_text_is_asked_about() {
     let vault = Vault::new();
@@ -232,7 +232,7 @@ fn legacy_encrypted_pem_is_read() {
         vault.write("saved", pem.replace(from, to));
         is_there_as(&vault, "saved", "rsa");
     }
-    // The password file is read like all others: here as PowerShell writes it.
+    // The password file is decoded like all others; this one is UTF-16, as PowerShell writes it.
     let import = ["key", "import", "aes256", "--skip-existing", "--key-password-file", "password"];
     vault.write("password", utf16("secret\r\n", b"\xff\xfe", u16::to_le_bytes));
     vault.said(&import);

@@ -1,5 +1,5 @@
-//! `strongroom key import FILE`: keys that NSS, PuTTY, Kubernetes and others keep, and one word for those that stay where
-//! they are.
+//! Tests `strongroom key import FILE` with keys from NSS, PuTTY, Kubernetes and other programs, and checks that the
+//! error for an unsupported format names that format.
 
 mod vault;
 
@@ -17,14 +17,14 @@ fn make(vault: &Vault, name: &str, algorithm: &str) {
 const EC: &str = "EC -pkeyopt ec_paramgen_curve:P-256";
 const RSA: &str = "RSA -pkeyopt rsa_keygen_bits:2048";
 
-/// Imports a file, and checks that openssl's form of the same key is there then.
+/// Imports `file`, and checks that importing the same key from `pem` is then reported as a duplicate.
 fn imported(vault: &Vault, file: &str, pem: &str) {
     vault.said(&["key", "import", file]);
     let there = vault.refused(1, &["key", "import", pem]);
     assert!(there.contains("It is there already"), "{file}: {there}");
 }
 
-/// Half a file, and another password, bring nothing and say why.
+/// Checks that a truncated file and a wrong password both fail and import nothing.
 fn guarded(vault: &Vault, file: &str) {
     let (whole, before) = (vault.read(file), vault.keys());
     vault.write("half", &whole[..whole.len() / 2]);
@@ -84,7 +84,7 @@ fn keys_of_putty() {
             let made =
                 ["-q", "-O", "private", "-o", &file, "--new-passphrase", password, "--ppk-param", &version];
             vault.ran("puttygen", &[&words.split(' ').collect::<Vec<_>>()[..], &made].concat());
-            // Windows ends lines with two characters.
+            // Use Windows line endings for the RSA key.
             let text = String::from_utf8(vault.read(&file)).expect("text").replace("\r\n", "\n");
             vault.write(&file, if kind == "rsa" { text.replace('\n', "\r\n") } else { text });
             if password == "password" {
@@ -103,7 +103,7 @@ fn keys_of_putty() {
     assert!(vault.refused(1, &["key", "import", "448.ppk"]).contains("a key for ssh-ed448"));
 }
 
-/// The part of a key that `openssl pkey -text` shows below this name.
+/// Returns the component that `openssl pkey -text` prints under `name`, in base64url.
 fn shown(text: &str, name: &str) -> String {
     let lines = text.lines().skip_while(|line| !line.starts_with(name)).skip(1);
     let digits: String = lines.take_while(|line| line.starts_with(' ')).map(str::trim).collect();
@@ -206,7 +206,7 @@ fn a_certificate_comes_in_after_its_key() {
     assert!(vault.refused(1, &["key", "import", "all.p12"]).contains("It is there already, as server"));
 }
 
-/// Lines with options, as sshd takes them.
+/// A line may start with options, as sshd allows.
 #[test]
 fn authorized_keys() {
     let vault = Vault::new();

@@ -1,5 +1,6 @@
-//! What an operator relies on during an incident: locks and logouts end logins for good, stale PINs lock nobody, and the audit
-//! log shows who logged in from where. Each is tried in process, at a socket and over TLS, where it applies.
+//! Tests incident response: locks and forced logouts end logins permanently, stale PINs cause no lockout, and the audit
+//! log shows which user logged in from where. Where it applies, each is tested in process, over a Unix socket and over
+//! TLS.
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{bytes, number, sign};
@@ -122,7 +123,7 @@ fn an_idle_program_is_logged_out_for_good() {
                 site.host.restart(&[]);
             }
             for (signer, config) in signers.iter().zip(&configs) {
-                // A search sees the file as it is now, whereas a key may be used for 50 ms more.
+                // A search reads the file's current state, whereas a cached key may stay usable for another 50 ms.
                 let found = signer.module.find(signer.session, &[number(CKA_CLASS, CKO_PRIVATE_KEY)]);
                 let case = format!("{name}, restart: {restarts}, {}", config.display());
                 assert!(found.unwrap_or_default().is_empty(), "{case}");
@@ -208,7 +209,7 @@ fn a_stale_or_empty_pin_locks_nobody_and_leaves_few_entries() {
         assert_eq!(module.login(session, CKU_USER, PIN), Ok(()));
         assert_eq!(site.user("user")["failures"], 0);
     }
-    // A healthy program resets the count again and again.
+    // A correctly configured application keeps resetting the failure count.
     let (module, before) =
         (program(&site.socket_client()), site.audit("login-failed").len() + site.audit("login").len());
     let session = module.session(RW).expect("a session");
@@ -237,7 +238,7 @@ fn officer_flags(module: &Module) -> CK_FLAGS {
     info.flags & (CKF_SO_PIN_COUNT_LOW | CKF_SO_PIN_FINAL_TRY | CKF_SO_PIN_LOCKED)
 }
 
-/// Gives five wrong officer PINs, after which the right one is refused, too.
+/// Enters five wrong officer PINs, and checks that the correct one is then rejected too.
 fn guess_officer_pin(module: &Module) -> CK_SESSION_HANDLE {
     let session = module.session(RW).expect("a session");
     for guess in 0..5 {

@@ -1,5 +1,5 @@
-//! How many instructions the most frequent calls take, counted by callgrind. A call above its ceiling fails the test.
-//! It counts instructions because `ci/check` tests the debug build, whose times mean nothing.
+//! Performance regression test: counts the instructions of the most frequent calls with callgrind, and fails if a call
+//! exceeds its ceiling. It counts instructions because `ci/check` tests the debug build, whose timings are meaningless.
 
 // `call!` is a test client's own shorthand.
 #![allow(clippy::macro_metavars_in_unsafe)]
@@ -13,9 +13,9 @@ use std::process::Command;
 const ROUNDS: u64 = 200;
 const RETRIES: usize = 2;
 
-/// Instructions of one call in the debug build, a fiftieth above the last count. C_OpenSession and the calls that are
-/// the first to use a key look at the token's file if some time has passed, so they cost more on a busy machine. Their
-/// ceilings are a fifth above the highest count. If you make a call cheaper, lower its ceiling; if you have to raise
+/// Instruction ceilings for one call in the debug build, 2% above the last measurement. C_OpenSession, and calls that
+/// are the first to use a key, poll the token file if some time has passed, so they cost more on a busy machine. Their
+/// ceilings are 20% above the highest measurement. If you make a call cheaper, lower its ceiling; if you have to raise
 /// one, say why in the commit.
 const CEILINGS: &[(&str, u64)] = &[
     ("C_SignInit", 32_100),
@@ -36,12 +36,13 @@ const CEILINGS: &[(&str, u64)] = &[
     ("C_EncapsulateKey", 490_000),
     // The second login of a user in the process.
     ("C_Login", 560_000),
-    // On the token.
+    // A token key, not a session key.
     ("C_GenerateKey", 1_200_000),
 ];
 
-/// The calls that are counted: P-256, AES-GCM of 64 bytes, a search by label, sessions, and session objects that are
-/// created, unwrapped, derived by HKDF, encapsulated and destroyed; logins again, and new keys on the token.
+/// Child process with the measured calls: P-256 signing, AES-GCM of 64 bytes, a search by label, sessions, and session
+/// objects that are created, unwrapped, derived by HKDF, encapsulated and destroyed; then repeated logins and token key
+/// generation.
 #[test]
 #[ignore = "the role that is counted"]
 fn work() {
@@ -85,7 +86,7 @@ fn work() {
             module.destroy(session, made).expect("its end");
         }
     });
-    // These come last: a logout ends the keys of the session.
+    // These come last, because a logout destroys the session keys.
     while_counting(&mut || {
         assert_eq!(call!(module, C_Logout, session), CKR_OK);
         module.login(session, CKU_USER, PIN).expect("a login");
@@ -95,14 +96,15 @@ fn work() {
     });
 }
 
-/// Callgrind counts only what runs in here: preparations, such as a first login, take more than all the rest.
+/// Callgrind counts only what runs inside this function. Setup, such as the first login, would outweigh everything
+/// else.
 #[inline(never)]
 #[unsafe(no_mangle)]
 fn while_counting(round: &mut dyn FnMut()) {
     (0..ROUNDS).for_each(|_| round());
 }
 
-/// The instructions of a call, including all that it calls, from callgrind's list of functions.
+/// Returns the inclusive instruction count of one call, from the output of `callgrind_annotate`.
 fn counted(list: &str, function: &str) -> u64 {
     let ours = format!(":{function} [");
     let line = list.lines().find(|line| line.contains(&ours)).unwrap_or_else(|| panic!("no {function}"));
@@ -110,7 +112,7 @@ fn counted(list: &str, function: &str) -> u64 {
     number.parse::<u64>().expect("a number") / ROUNDS
 }
 
-/// Runs [`work`] under callgrind, and returns the count for each row of [`CEILINGS`].
+/// Runs [`work`] under callgrind, and returns the count for each row of [`INSTRUCTION_CEILINGS`].
 fn measure() -> Vec<u64> {
     let folder = tempfile::tempdir().expect("temporary folder");
     let out = folder.path().join("counts");

@@ -1,5 +1,6 @@
-//! The setting `token_ivs`: under an IV of zeros, CKM_AES_GCM makes an IV and writes it in their place, as on AWS
-//! CloudHSM. It is off by default, because other programs may use zeros as an IV, if only once for each key.
+//! Tests the `token_ivs` setting: given an all-zero IV, CKM_AES_GCM generates an IV and writes it into the caller's
+//! buffer, as AWS CloudHSM does. It is off by default, because other applications may use an all-zero IV, though only
+//! once per key.
 
 use cryptoki_sys::*;
 use pkcs11_tests::alone::Alone;
@@ -74,8 +75,8 @@ fn an_iv_in_place_of_zeros() {
     assert_eq!(own, [1; 12]);
 }
 
-/// Without the setting, zeros are an IV like any other. A caller who passes them twice expects the token to make one,
-/// so the second use is refused.
+/// Without the setting, an all-zero IV is used as given. A caller that passes it twice evidently expects the token to
+/// generate one, so the second use is rejected.
 #[test]
 fn zeros_are_an_iv_once() {
     let at = Alone::new();
@@ -94,8 +95,8 @@ fn zeros_are_an_iv_once() {
     }
 }
 
-/// C_WrapKey does the same, with the setting or without. The caller's two calls, for the length and for the key, pass
-/// the same zeros.
+/// C_WrapKey also generates an IV, with or without the setting. The length query and the actual call pass the same
+/// zeroed buffer.
 #[test]
 fn keys_wrapped_under_made_ivs() {
     let at = Alone::new();

@@ -1,4 +1,4 @@
-//! What SunPKCS11 does that no other client does.
+//! Tests for behaviour that only Java's SunPKCS11 provider relies on.
 
 use cryptoki_sys::*;
 use pkcs11_tests::derivation::HKDF;
@@ -71,7 +71,7 @@ fn jdk_short_ecdsa_signatures() {
     let mut changed = signed.shorter(1);
     changed[70] ^= 1;
     assert_eq!(signed.verify(&changed), Err(CKR_SIGNATURE_INVALID));
-    // Missing bytes count as zeros only if the signature had zeros there.
+    // Missing leading bytes are read as zeros, so dropping non-zero bytes invalidates the signature.
     assert_eq!(signed.verify(&signed.shorter(2)), Err(CKR_SIGNATURE_INVALID));
     let signed = Signed::new(P256, |s| s[0] != 0 && s[32] != 0);
     assert_eq!(signed.verify(&signed.shorter(1)), Err(CKR_SIGNATURE_INVALID));
@@ -111,7 +111,7 @@ fn jdk_generic_secrets_derive_and_sign() {
     assert_eq!(call!(at.module, C_SignInit, session, &mut mechanism(CKM_SHA256_HMAC), key), CKR_OK);
 }
 
-/// Decrypts padded data in parts, as Cipher.doFinal does it, into `room` bytes in all.
+/// Decrypts padded data in parts, as `Cipher.doFinal` does, into a buffer of `capacity` bytes in total.
 fn decrypt(
     at: &Fixture,
     session: CK_SESSION_HANDLE,
@@ -138,8 +138,8 @@ fn decrypt(
     Ok(out)
 }
 
-/// Cipher.doFinal passes an array that is as long as the plaintext. For an incomplete block, Java expects the error
-/// for that, however little room there is.
+/// `Cipher.doFinal` passes an array exactly as long as the plaintext. For an incomplete block, Java expects
+/// CKR_ENCRYPTED_DATA_LEN_RANGE, however small the buffer is.
 #[test]
 fn jdk_padded_decryption_into_exact_room() {
     let at = fixture();

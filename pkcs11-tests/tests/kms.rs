@@ -1,5 +1,5 @@
-//! `strongroom kms serve` answers AWS KMS as the published API says (external key store proxy, version 1): every path, every
-//! field, and the sizes that must work.
+//! Tests that `strongroom kms serve` conforms to the AWS KMS external key store (XKS) proxy API, version 1: every path,
+//! every field and the required sizes.
 
 mod keystore;
 
@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use std::collections::HashSet;
 use std::process::Command;
 
-/// Encrypts, checks the answer against the specification, decrypts it, and returns it.
+/// Encrypts, checks the response against the specification, checks that it decrypts, and returns it.
 fn round_trip(kms: &mut Connection, store: &Store, plaintext: &[u8], additional: Option<&[u8]>) -> Value {
     let what = format!("{} bytes with {:?}", plaintext.len(), additional.map(<[u8]>::len));
     let encrypted = kms.ask(&store.encrypt("orders", plaintext, additional)).fine();
@@ -50,7 +50,8 @@ fn what_is_encrypted_opens_again() {
     let proxy = house.serve();
     let mut kms = proxy.connect();
     let data: Vec<u8> = (0..65_536_u32).map(|number| (number % 251) as u8).collect();
-    // The largest that every proxy must take are 4300 bytes with 8192; each can be longer here.
+    // Every proxy must accept 4300 bytes of plaintext with 8192 bytes of additional data. This one accepts more of
+    // each.
     let sizes =
         [(0, None), (1, Some(0)), (32, Some(33)), (4300, Some(8192)), (65_536, None), (32, Some(32_768))];
     let mut ivs = HashSet::new();
@@ -135,7 +136,7 @@ fn each_version_of_tls_and_each_list_of_signed_headers() {
         let caller = Caller::new(proxy.address, &house.certificates, None, &[*version]);
         let mut kms = caller.connect().unwrap_or_else(|error| panic!("{version:?}: {error}"));
         let suite = format!("{:?}", kms.stream.conn.negotiated_cipher_suite().expect("a suite").suite());
-        // KMS offers no others.
+        // These are the only cipher suites that KMS offers.
         assert!(suite.contains("AES_256_GCM_SHA384") || suite.contains("CHACHA20"), "{suite}");
         round_trip(&mut kms, &house.pay, b"a data key", None);
     }

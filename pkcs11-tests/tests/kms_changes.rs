@@ -1,4 +1,4 @@
-//! Keys, credentials and certificates that change while `strongroom kms serve` runs. It notices them without a restart.
+//! Tests that `strongroom kms serve` picks up changed keys, credentials and certificates without a restart.
 
 mod keystore;
 
@@ -8,7 +8,7 @@ use serde_json::Value;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
-/// Asks until the answer has this status, which must be soon, and returns the error's name.
+/// Repeats the request until the response has this status, and returns the name of the error. Panics on timeout.
 fn until(kms: &mut Connection, request: &Request, status: u16) -> String {
     let answer = soon(&format!("{status} for {}", request.path), || {
         let answer = kms.ask(request);
@@ -132,13 +132,13 @@ fn rotated_keys_open_what_they_encrypted() {
         versions.push(encrypted);
         versions.iter().for_each(|encrypted| opens(&mut kms, store, encrypted));
     }
-    // A service that has just begun knows them all, too.
+    // A newly started service also knows all versions.
     drop(proxy);
     let proxy = house.serve();
     versions.iter().for_each(|encrypted| opens(&mut proxy.connect(), store, encrypted));
 }
 
-/// Bob's rotation leaves a pending version, because he does not see the key store that lists his key.
+/// Bob's rotation leaves a pending version, because he cannot see the key store that lists his key.
 #[test]
 fn a_pending_version_encrypts_nothing() {
     let house = KeyStore::new();
@@ -189,7 +189,7 @@ fn a_pending_version_decrypts() {
     opens(&mut proxy.connect(), &house.pay, &encrypted);
 }
 
-/// The backup is from before the first rotation, when the key was not known to have versions.
+/// The backup predates the first rotation, when the key had no version information.
 #[test]
 fn a_first_version_from_a_backup_decrypts() {
     let house = KeyStore::new();
@@ -215,7 +215,7 @@ fn a_first_version_from_a_backup_decrypts() {
     assert_eq!(bytes(&newer["ciphertextMetadata"]), 2_u32.to_be_bytes());
 }
 
-/// Behind a load balancer, what one service encrypted comes to another one a moment later.
+/// Behind a load balancer, a ciphertext from one service may reach another a moment later.
 #[test]
 fn a_rotation_interrupts_no_service() {
     let house = KeyStore::new();
@@ -223,7 +223,7 @@ fn a_rotation_interrupts_no_service() {
     let mut services = proxies.each_ref().map(pkcs11_tests::kms::Proxy::connect);
     let encryption = house.pay.encrypt("orders", b"a data key", None);
     for _ in 0..3 {
-        // Both have just used the key, and may remember its versions.
+        // Both services have just used the key, and may have cached its versions.
         services.iter_mut().for_each(|kms| drop(kms.ask(&encryption).fine()));
         house.vault.said(&["key", "rotate", "orders"]);
         let encrypted = services[0].ask(&encryption).fine();
@@ -252,7 +252,7 @@ fn many_connections_go_on_through_changes() {
             house.vault.said(&["key", "rotate", "orders"]);
             house.vault.said(&["kms", "add-key", "pay", &format!("new-{number}")]);
         }
-        // Once: the pair of credentials before stays valid.
+        // Rotate only once, so that the previous credentials stay valid.
         house.vault.said(&["kms", "rotate-credentials", "pay"]);
     };
     std::thread::scope(|scope| {
@@ -276,7 +276,7 @@ fn a_renewed_certificate_is_taken_up() {
     house.certificates.issue("proxy", pkcs11_tests::kms::Certificates::HOST, "ca");
     soon("the new certificate", || (certificate() != first).then_some(()));
     open.ask(&house.pay.health()).fine();
-    // A file that is spoiled ends nothing: the certificate before it stays.
+    // A corrupt file causes no outage: the previous certificate stays in use.
     let second = certificate();
     house.vault.write("proxy.pem", "half of a certificate");
     for _ in 0..20 {

@@ -1,5 +1,5 @@
-//! What `strongroom kms serve` encrypts is plain AES-GCM as the published API has it: a program that has the key opens it
-//! through PKCS#11, and the other way round.
+//! Tests that the ciphertexts of `strongroom kms serve` are plain AES-GCM, as the XKS proxy API specifies: an
+//! application with the key can decrypt them through PKCS#11, and vice versa.
 
 mod keystore;
 
@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 const IV: &[u8; 12] = b"a fresh one.";
 
-/// The module, which uses the key store's keys as their owner does.
+/// A PKCS#11 application that is logged in as the owner of the key store's keys.
 struct Program {
     module: Module,
     session: CK_SESSION_HANDLE,
@@ -32,7 +32,7 @@ impl Program {
     }
 
     fn gcm(iv: &[u8], additional: &[u8]) -> CK_MECHANISM {
-        // They live as long as the process, because the mechanism has their addresses.
+        // The buffers are leaked, because the mechanism points to them.
         let (iv, additional) = (iv.to_vec().leak(), additional.to_vec().leak());
         with(
             CKM_AES_GCM,
@@ -70,7 +70,7 @@ impl Program {
     }
 }
 
-/// What an encryption elsewhere would have answered.
+/// Builds the encrypt response that another proxy would have returned for this ciphertext.
 fn answer(encrypted: &[u8], metadata: &[u8]) -> Value {
     let (ciphertext, tag) = encrypted.split_at(encrypted.len() - 16);
     let mut answer = json!({"ciphertext": base64(ciphertext), "authenticationTag": base64(tag),
@@ -109,7 +109,7 @@ fn programs_and_the_sample_proxy_understand_each_other() {
             let decrypted = kms.ask(&store.decrypt("orders", encrypted, additional)).fine();
             assert_eq!(bytes(&decrypted["plaintext"]), plaintext, "{what:?}");
         }
-        // What the sample proxy's settings may add. Four bytes look like the number of a version.
+        // Metadata that the sample proxy may be configured to add. The four-byte values look like version numbers.
         let marked = [&b"v0.0.1"[..], b"\0\0\0\x01", b"\0\0\0\x09", &[7; 20]].map(|metadata| {
             answer(&program.encrypt(b"two", IV, &authenticated(additional, metadata, true)), metadata)
         });

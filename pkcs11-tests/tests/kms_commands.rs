@@ -1,4 +1,5 @@
-//! `strongroom kms` makes only what AWS KMS takes: names as long as its API allows, and keys that fit.
+//! Tests that the `strongroom kms` commands accept only what AWS KMS supports: names within the API's limits, and
+//! suitable keys.
 
 mod keystore;
 
@@ -82,14 +83,14 @@ fn keys_that_do_not_fit_are_refused() {
         let said = vault.refused(1, &["kms", "add-key", "pay", "new", "--key", label]);
         assert!(said.contains(why), "{label}: {said}");
     }
-    // The list has `orders` already.
+    // The key store already has a key named `orders`.
     vault.refused(1, &["kms", "add-key", "pay", "orders", "--key", "fits"]);
     vault.said(&["kms", "add-key", "pay", "new", "--key", "fits"]);
     let proxy = house.serve();
     proxy.connect().ask(&house.pay.encrypt("new", b"a data key", None)).fine();
 }
 
-/// A script that rotates all keys would cut KMS off.
+/// Otherwise a script that rotates all keys would lock KMS out.
 #[test]
 fn credentials_have_a_rotation_of_their_own() {
     let house = KeyStore::new();
@@ -97,7 +98,7 @@ fn credentials_have_a_rotation_of_their_own() {
     let said = house.vault.refused(1, &["key", "rotate", &label]);
     assert!(said.contains("strongroom kms rotate-credentials pay"), "{said}");
     house.serve().connect().ask(&house.pay.health()).fine();
-    // A key that is only called so is like any other.
+    // A key that merely has such a label is treated like any other.
     house.vault.said(&["key", "create", "AWS KMS pay MINE", "--type", "AES-256"]);
     house.vault.said(&["key", "rotate", "AWS KMS pay MINE"]);
 }
@@ -113,11 +114,12 @@ fn a_store_that_is_made_again_has_new_credentials() {
     let mut kms = proxy.connect();
     kms.ask(&again.health()).fine();
     assert_eq!(kms.ask(&house.pay.health()).error(), (401, "AuthenticationFailedException".into()));
-    // The deleted store's list is gone with it.
+    // The deleted store's key list was deleted with it.
     assert_eq!(kms.ask(&again.metadata("orders")).error(), (404, "KeyNotFoundException".into()));
 }
 
-/// Another user of the token makes objects that look like those of a key store: for everybody to see, and as gifts.
+/// Another user creates objects that imitate a key store's, both public and private, and transfers them to the stores'
+/// owner.
 /// Threat model, "AWS KMS": a user's login to the token, and not that of the stores' owner
 #[test]
 fn what_others_made_is_no_key_store() {

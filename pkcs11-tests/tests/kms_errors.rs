@@ -1,4 +1,4 @@
-//! `strongroom kms serve` answers each wrong request of AWS KMS with the error that the published API names for it.
+//! Tests that `strongroom kms serve` responds to each invalid request with the error that the XKS proxy API specifies.
 
 mod keystore;
 
@@ -21,7 +21,7 @@ fn refused(kms: &mut Connection, what: &str, request: &Request, expected: (u16, 
     assert_eq!(answer.error().1, expected.1, "{what}");
 }
 
-/// An encryption that works, for tests to spoil.
+/// Returns a valid encrypt request, for tests to corrupt.
 fn encryption(store: &Store) -> Request {
     store.encrypt("orders", b"a data key", Some(b"context"))
 }
@@ -122,7 +122,7 @@ fn paths_that_are_not_there() {
     ] {
         let request = Request { path: path.into(), ..house.pay.health() };
         refused(&mut kms, path, &request, NO_PATH);
-        // The path comes before the signature.
+        // The path is checked before the signature.
         refused(&mut kms, path, &Request { authorization: Some(String::new()), ..request }, NO_PATH);
     }
 }
@@ -205,7 +205,7 @@ fn ciphertexts_that_do_not_open() {
     refused(&mut kms, "metadata of somebody else", &metadata(b"key_version=1"), CIPHERTEXT);
     refused(&mut kms, "a version that is not there", &metadata(&[0, 0, 0, 9]), CIPHERTEXT);
     refused(&mut kms, "21 bytes of metadata", &metadata(&[1; 21]), VALIDATION);
-    // The specification does not say which of the two a wrong length is.
+    // The specification does not say which of the two errors a wrong length causes.
     for (field, length) in
         [("initializationVector", 11), ("initializationVector", 0), ("authenticationTag", 15)]
     {
@@ -224,7 +224,7 @@ fn what_is_too_long_is_not_supported() {
     let store = &house.pay;
     refused(&mut kms, "plaintext", &store.encrypt("orders", &[7; 65_537], None), UNSUPPORTED);
     refused(&mut kms, "additional data", &store.encrypt("orders", b"", Some(&[7; 32_769])), UNSUPPORTED);
-    // This body is not read to its end, so its connection ends.
+    // The service does not read this body to its end, so it closes the connection.
     refused(&mut kms, "body", &store.encrypt("orders", &[7; 100_000], None), UNSUPPORTED);
     assert!(kms.try_ask(&store.health()).is_err());
     proxy.connect().ask(&store.health()).fine();

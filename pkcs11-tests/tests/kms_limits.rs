@@ -1,4 +1,4 @@
-//! `strongroom kms serve` beside clients that are idle, slow or talk nonsense: KMS is served meanwhile.
+//! Tests that `strongroom kms serve` keeps serving KMS while other clients are idle, slow or send malformed data.
 
 mod keystore;
 
@@ -9,13 +9,13 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-/// KMS gets an answer, on a connection that it has and on a new one.
+/// Checks that the request succeeds, both on an existing connection and on a new one.
 fn serves(proxy: &Proxy, kms: &mut Connection, request: &Request) {
     kms.ask(request).fine();
     proxy.connect().ask(request).fine();
 }
 
-/// Waits until the service closes a connection. It does so 10 seconds after the last step that it expected.
+/// Waits until the service closes a connection, which it does 10 seconds after the last protocol step.
 fn is_closed(stream: &mut TcpStream) {
     stream.set_read_timeout(Some(Duration::from_secs(30))).expect("a limit");
     let end = std::io::copy(stream, &mut std::io::sink());
@@ -23,15 +23,15 @@ fn is_closed(stream: &mut TcpStream) {
     assert!(is_over, "{end:?}");
 }
 
-/// Both ends of each connection are files: those here, and those of the service.
+/// Raises the limit on open files, for this process and the service: each end of a connection needs a descriptor.
 fn allow_many_files() {
     let limit = libc::rlimit { rlim_cur: 16_384, rlim_max: 16_384 };
-    // SAFETY: a limit of this process, which its children have, too.
+    // SAFETY: only sets a resource limit of this process, which its children inherit.
     let raised = unsafe { libc::setrlimit(libc::RLIMIT_NOFILE, &limit) };
     assert_eq!(raised, 0, "this test needs 16384 open files");
 }
 
-/// An eighth of `memory_mib` is room for 128 such connections. Further ones take the places of the oldest.
+/// An eighth of `memory_mib` allows 128 unauthenticated connections. Further ones evict the oldest.
 /// Threat model, "AWS KMS": a way to the port, and nothing else
 #[test]
 fn connections_without_a_signed_request_leave_room() {
@@ -105,7 +105,7 @@ fn slow_and_endless_requests() {
         (chunked.as_bytes(), &[b"4000\r\n", &[b' '; 16_384][..], b"\r\n"].concat()),
     ] {
         let mut stream = proxy.connect();
-        // The service may refuse at any piece. It must do so before it has 64 MiB.
+        // The service may reject the request at any chunk, but must do so within 64 MiB.
         let end = (0..4096).find_map(|at| stream.send(if at == 0 { begin } else { piece }).err());
         assert!(end.is_some(), "it takes everything: {}", String::from_utf8_lossy(&begin[..40]));
         serves(&proxy, &mut kms, &request);
@@ -113,7 +113,7 @@ fn slow_and_endless_requests() {
     for mut stream in slow {
         is_closed(&mut stream.stream.sock);
     }
-    // KMS keeps its connections, so one that is merely idle lives longer.
+    // KMS reuses its connections, so an idle one has a longer timeout.
     idle.ask(&house.pay.health()).fine();
 }
 
@@ -128,7 +128,7 @@ fn noise_in_place_of_tls() {
     let mut waiting = Vec::new();
     for bytes in noise {
         let mut stream = TcpStream::connect(proxy.address).expect("a connection");
-        // It may close the connection before it has everything.
+        // The service may close the connection before it has read everything.
         let _ = stream.write_all(bytes);
         let mut answer = [0; 64];
         stream.set_nonblocking(true).expect("a socket");

@@ -1,4 +1,4 @@
-//! `strongroom kms serve` as a service: whose password it has, whom it lets connect, what it records, and how it ends.
+//! Tests the operation of `strongroom kms serve`: passwords, client authentication, logging and shutdown.
 
 mod keystore;
 
@@ -45,7 +45,7 @@ fn the_console_gets_a_file_that_only_its_owner_reads() {
     assert!((43..=64).contains(&secret.len()) && secret.bytes().all(is_of_secret), "its secret");
     let mode = std::fs::metadata(vault.path("pay.json")).expect("a file").permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
-    // Never over a file, and then nothing changes.
+    // An existing file is never overwritten, and the failed command changes nothing.
     let before = vault.read("pay.json");
     vault.refused(1, &["kms", "rotate-credentials", "pay", "--out", "pay.json"]);
     vault.refused(1, &["kms", "create-store", "other", "--region", "eu-central-1", "--out", "pay.json"]);
@@ -82,13 +82,13 @@ fn the_password_is_a_credential_of_systemd() {
     let said = Proxy::try_start(command(), &house.certificates).err().expect("it has no password");
     assert!(said.contains("kms-user"), "{said}");
     house.vault.write("credentials/kms-user", "battery-staple");
-    // As systemd makes them.
+    // The mode that systemd gives to credentials.
     set_mode(&house, "credentials/kms-user", 0o400);
     let proxy = Proxy::start(command(), &house.certificates);
     proxy.connect().ask(&house.pay.metadata("orders")).fine();
 }
 
-/// Otherwise the order of the configuration would decide whose keys answer.
+/// Otherwise the order of the configuration would decide whose keys are used.
 #[test]
 fn a_prefix_that_two_users_have_is_served_for_neither() {
     let house = KeyStore::new();
@@ -115,8 +115,8 @@ fn a_wrong_password_is_tried_once() {
     house.serve().connect().ask(&house.pay.health()).fine();
 }
 
-/// A new password ends all logins of the user. The service takes the new one from its file, and does not lock the user with
-/// the old one meanwhile.
+/// A password change ends all of the user's logins. The service reads the new password from its file, and meanwhile
+/// does not lock the user out by retrying the old one.
 #[test]
 fn a_new_password_is_taken_from_its_file() {
     let house = KeyStore::new();
@@ -138,7 +138,7 @@ fn a_new_password_is_taken_from_its_file() {
     soon("a new login", || (kms.ask(&request).status == 200).then_some(()));
 }
 
-/// KMS must not take its user's absence for a missing key store or key: that could end in a lost KMS key.
+/// A deleted user must not be reported as a missing key store or key, which could lead to the loss of a KMS key.
 #[test]
 fn a_user_who_is_gone_is_no_missing_key_store() {
     let house = KeyStore::new();
@@ -156,7 +156,7 @@ fn a_user_who_is_gone_is_no_missing_key_store() {
     let messages = soon("a complaint in the log", || {
         for request in &requests {
             let answer = kms.ask(request);
-            // The answer about health names the trouble itself.
+            // The health response has status 200, and reports the problem in its body.
             let (status, name) = if answer.status == 200 { (200, String::new()) } else { answer.error() };
             assert!(status == 200 || (status, &*name) == (500, "InternalException"), "{status} {name}");
         }
@@ -164,7 +164,7 @@ fn a_user_who_is_gone_is_no_missing_key_store() {
         messages.contains("no such user").then_some(messages)
     });
     assert!(messages.contains("--only-user user"), "{messages}");
-    // What the log advises helps, without a restart.
+    // The remedy that the log suggests works without a restart.
     backup(&["backup", "restore", "copy", "--only-user", "user"]);
     soon("the user's return", || (kms.ask(&requests[1]).status == 200).then_some(()));
 }
@@ -212,7 +212,7 @@ fn a_request_cannot_be_sent_again_later() {
     assert_eq!(answer_by("+6m").error(), (401, "AuthenticationFailedException".into()));
 }
 
-/// Two requests of KMS can be the same to the last byte, because their date has no more than seconds.
+/// Two legitimate requests can be byte-identical, because their timestamps have a resolution of one second.
 /// Threat model, "AWS KMS": the server's private key, and the network between
 #[test]
 fn a_request_counts_again_only_at_once() {
@@ -266,7 +266,7 @@ fn the_audit_log_names_who_asked_for_a_key() {
     }
 }
 
-/// KMS must not take a token that is away for one without the key: that could end in a lost KMS key.
+/// An unavailable token must not be reported as a missing key, which could lead to the loss of a KMS key.
 #[test]
 fn a_token_that_is_away_is_no_missing_key() {
     let house = KeyStore::new();
@@ -280,7 +280,7 @@ fn a_token_that_is_away_is_no_missing_key() {
         }
     };
     move_token(house.vault.folder(), &away);
-    // The service remembers nothing longer than two seconds.
+    // The service caches nothing for longer than two seconds.
     let since = Instant::now();
     while since.elapsed() < Duration::from_secs(3) {
         for request in [store.metadata("orders"), store.encrypt("orders", b"a data key", None)] {
@@ -307,7 +307,7 @@ fn sigterm_ends_it_and_a_new_one_goes_on() {
     assert_eq!(bytes(&decrypted["plaintext"]), b"a data key");
 }
 
-/// KMS asks again when its connection ends, and takes an error for an answer.
+/// KMS retries when a connection closes, but treats an error response as final.
 #[test]
 fn a_stop_under_load_answers_well_or_hangs_up() {
     let house = KeyStore::new();

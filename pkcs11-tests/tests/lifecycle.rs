@@ -1,5 +1,5 @@
-//! The life of a key through the module and the command: its versions, its dates, and how it is suspended and resumed.
-//! A change by one process holds in all.
+//! Tests key rotation through the module and the CLI: versions of every key type, rotation under concurrent use, and
+//! crashes. A change by one process takes effect in all.
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{Attribute, ED25519, P256, bytes, number, template, yes};
@@ -35,7 +35,7 @@ fn house() -> &'static House {
     })
 }
 
-/// Each test has a session of its own.
+/// Opens a separate session for one test.
 fn ours() -> (&'static Module, CK_SESSION_HANDLE) {
     (&house().module, house().module.session(RW).expect("session"))
 }
@@ -69,7 +69,7 @@ fn functions(module: &Module, name: &str) -> (Option<Begin>, Option<Work>) {
     }
 }
 
-/// One operation that returns bytes.
+/// Runs a single-part sign, encrypt or decrypt operation, and returns its output.
 fn give(
     (module, session): (&Module, CK_SESSION_HANDLE),
     what: &str,
@@ -117,9 +117,9 @@ fn find(
     module.find(session, &[bytes(CKA_LABEL, label.as_bytes()), number(CKA_CLASS, class)]).expect("find")
 }
 
-/// A role: bob's process. It signs again and again with the key of a label, which it looks up each time, until there
-/// is a secret key `LABEL-end`. It answers how often the documented refusal came, or the first other error; then the
-/// number of signatures.
+/// Child process, logged in as bob. `by-label LABEL` repeatedly looks the key up and signs with it, until a secret key
+/// `LABEL-end` exists. It prints how often it got the documented CKR_KEY_FUNCTION_NOT_PERMITTED, or else the first
+/// other error. `signed` prints the number of signatures.
 #[test]
 #[ignore = "a role of the tests below"]
 fn role_bob() {
@@ -171,8 +171,8 @@ fn ec(label: &str, private: &[Attribute]) -> CK_OBJECT_HANDLE {
     pair(label, &[bytes(CKA_EC_PARAMS, P256)], private, CKM_EC_KEY_PAIR_GEN)
 }
 
-/// The key is rotated while another process signs by label. That process never finds two keys or none. Between its
-/// search and its C_SignInit it may get the documented refusal, and no other.
+/// Rotates a key while another process signs by label. That process always finds exactly one key. If the rotation falls
+/// between its search and its C_SignInit, it may get CKR_KEY_FUNCTION_NOT_PERMITTED, as documented, but no other error.
 #[test]
 fn rotation_under_use() {
     let at = house();
@@ -271,12 +271,12 @@ fn keys_of_every_type_get_new_versions() {
     // Data that was encrypted before can still be decrypted, but the old version encrypts nothing new.
     let old = secret("t-aes", CKM_AES_KEY_GEN, &[number(CKA_VALUE_LEN, 32)]);
     let sealed = give(ours, "encrypt", CKM_AES_ECB, old, &DATA).expect("encrypt");
-    // Programs that decrypt by the label go on until the owner says that none needs the old version.
+    // Applications that decrypt by label keep working until the owner finishes the rotation.
     assert_eq!(done(&at.config, &["key", "rotate", "t-aes"])["key"], "t-aes.next");
     assert_eq!(find(ours, "t-aes", CKO_SECRET_KEY), [old]);
     assert_eq!(give(ours, "encrypt", CKM_AES_ECB, old, &DATA), Ok(sealed.clone()));
     done(&at.config, &["key", "rotate", "t-aes", "--finish"]);
-    // A search looks at the token's file. Without one, it can take 50 ms until this process knows of the rotation.
+    // A search re-reads the token file. Without one, this process may not see the rotation for 50 ms.
     let new = find(ours, "t-aes", CKO_SECRET_KEY)[0];
     assert_eq!(give(ours, "decrypt", CKM_AES_ECB, old, &sealed), Ok(DATA.to_vec()));
     assert_eq!(
@@ -287,7 +287,7 @@ fn keys_of_every_type_get_new_versions() {
     assert_ne!(give(ours, "decrypt", CKM_AES_ECB, new, &sealed), Ok(DATA.to_vec()));
 }
 
-/// Runs `strongroom` under `c/steps.c` from its start. Returns whether it survived, and its steps.
+/// Runs `strongroom` with `c/steps.c` preloaded. Returns whether it succeeded, and its I/O steps.
 fn under_steps(
     config: &Path,
     preloaded: &Path,

@@ -1,5 +1,5 @@
-//! How much memory a process takes, also with a million sessions and a million objects, and what happens when memory
-//! runs out. Calls that need more are refused, nothing is lost, and everything works again when some is freed.
+//! Tests memory use, with up to a million sessions and a million objects, and behaviour when memory runs out: calls
+//! that need more fail, nothing is lost, and everything works again once memory is freed.
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{P256, bytes, number, sign, yes};
@@ -12,7 +12,7 @@ use std::ptr::null_mut;
 const MANY: usize = 1_000_000;
 const MIB: usize = 1 << 20;
 
-/// An AES session key, or with a label, one on the token.
+/// Generates an AES key: a token key if it has a label, otherwise a session key.
 fn aes(module: &Module, session: CK_SESSION_HANDLE, label: Option<&str>) -> Result<CK_OBJECT_HANDLE> {
     let mut attributes = vec![number(CKA_VALUE_LEN, 32), yes(CKA_ENCRYPT)];
     attributes
@@ -81,7 +81,8 @@ fn a_million_sessions(module: &Module) {
 fn a_million_objects(module: &Module) {
     let keeper = module.user();
     let search = || module.find(keeper, &[number(CKA_CLASS, CKO_SECRET_KEY)]).expect("a search").len();
-    // Opens the token's keys now. Among the session's keys they would keep pages that are free otherwise.
+    // Load the token's keys first. Allocated among the session keys, they would pin pages that would otherwise be
+    // freed.
     search();
     let before = resident();
     let session = module.session(RW).expect("a session");
@@ -95,17 +96,17 @@ fn a_million_objects(module: &Module) {
     assert!(left < 100, "{left} MiB of what a million keys took are still there");
 }
 
-/// Limits the process to this much more address space, for the rest of its life.
+/// Limits the process's address space to its current size plus `more` bytes.
 fn limit(more: usize) {
     let pages = std::fs::read_to_string("/proc/self/statm").expect("statm");
     let used =
         pages.split(' ').next().and_then(|pages| pages.parse::<usize>().ok()).expect("a number") * 4096;
     let most = libc::rlimit { rlim_cur: (used + more) as u64, rlim_max: libc::RLIM_INFINITY };
-    // SAFETY: a limit of this process.
+    // SAFETY: only sets a resource limit of this process.
     assert_eq!(unsafe { libc::setrlimit(libc::RLIMIT_AS, &most) }, 0);
 }
 
-/// A role: a process with little memory.
+/// Child process with a limited address space.
 #[test]
 #[ignore = "a role of the test below"]
 fn role_of_a_small_process() {
@@ -134,8 +135,8 @@ fn role_of_a_small_process() {
     in_place(&module, session, found[0], &mut text);
 }
 
-/// Encrypts into the input's own buffer, which needs a copy. If there is no room for one, the call is refused, and the
-/// operation stays as it was.
+/// Encrypts in place, which needs a copy of the input. If that cannot be allocated, the call fails and the operation
+/// stays active.
 fn in_place(module: &Module, session: CK_SESSION_HANDLE, key: CK_OBJECT_HANDLE, text: &mut [u8]) {
     check(call!(module, C_EncryptInit, session, &mut mechanism(CKM_AES_ECB), key)).expect("a key");
     for (length, code) in [(text.len(), CKR_HOST_MEMORY), (MIB, CKR_OK)] {

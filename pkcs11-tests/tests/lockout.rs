@@ -1,5 +1,6 @@
-//! Guessing PINs: by many processes at once, across restarts, and by every call that takes a PIN. Also which PIN
-//! belongs to which user. The test is one sequence in one process, and starts others as helpers.
+//! Tests the lockout after wrong PINs: with many concurrent processes, across restarts, and through every call that
+//! takes a PIN. Also tests how a PIN selects its user. The main test is one sequence in one process, which spawns child
+//! processes.
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{P256, bytes, yes};
@@ -57,7 +58,7 @@ fn unlock(module: &Module, session: CK_SESSION_HANDLE) {
     assert_eq!(flags(module) & (CKF_USER_PIN_COUNT_LOW | CKF_USER_PIN_FINAL_TRY | CKF_USER_PIN_LOCKED), 0);
 }
 
-/// Starts this test program again, in one of the roles.
+/// Builds a command that runs one of this file's `role_…` tests as a child process.
 fn role(name: &str, config: &Path) -> Command {
     let mut command = Command::new(std::env::current_exe().expect("this program"));
     command.args(["--exact", name, "--ignored", "--nocapture", "--test-threads=1"]);
@@ -65,7 +66,7 @@ fn role(name: &str, config: &Path) -> Command {
     command
 }
 
-/// A role: guesses a different PIN each time, until the module answers that the user is locked.
+/// Child process: guesses a different PIN each time, until the user is locked.
 #[test]
 #[ignore = "a role of the test below"]
 fn role_guesser() {
@@ -83,8 +84,8 @@ fn role_guesser() {
     panic!("twenty guesses and not locked");
 }
 
-/// Twenty processes guess at once, and `killed` of them are killed, one after the other. Returns how many guesses got
-/// an answer, and how many processes were answered that the user is locked.
+/// Runs twenty guessing processes at once, and kills `killed` of them in turn. Returns the number of guesses that were
+/// checked, and the number of processes that got CKR_PIN_LOCKED.
 fn guess(config: &Path, killed: usize) -> (usize, usize) {
     let mut guessers: Vec<_> =
         (0..20).map(|_| role("role_guesser", config).spawn().expect("guesser")).collect();
@@ -120,7 +121,7 @@ fn many_processes_get_five_guesses(module: &Module, config: &Path) {
     check(call!(module, C_CloseSession, session)).expect("close");
 }
 
-/// C_Login, C_LoginUser, C_SetPIN and the login for one operation share the same five attempts.
+/// C_Login, C_LoginUser, C_SetPIN and context-specific logins share the same five attempts.
 fn every_call_counts(module: &Module) {
     let session = module.session(RW).expect("session");
     assert_eq!(module.login(session, CKU_USER, &wrong()), Err(CKR_PIN_INCORRECT));
@@ -131,7 +132,7 @@ fn every_call_counts(module: &Module) {
     assert_ne!(flags(module) & CKF_USER_PIN_FINAL_TRY, 0);
     module.login(session, CKU_USER, PIN).expect("the last try");
     assert_eq!(flags(module) & (CKF_USER_PIN_COUNT_LOW | CKF_USER_PIN_FINAL_TRY), 0, "counted anew");
-    // The login for one operation, while the user is logged in.
+    // A context-specific login, while the user is logged in.
     let private = [yes(CKA_ALWAYS_AUTHENTICATE)];
     let pair = module
         .generate_pair(session, CKM_EC_KEY_PAIR_GEN, &[bytes(CKA_EC_PARAMS, P256)], &private)
@@ -251,7 +252,7 @@ fn five_guesses_and_no_more() {
     assert_ne!(flags(&module) & CKF_SO_PIN_LOCKED, 0, "a restart changes nothing");
 }
 
-/// For somebody who may read the token's file but not write it: a program of another Unix user, or a read-only disk.
+/// Applies to a process that can read the token file but not write it: another Unix user's, or one on a read-only disk.
 #[test]
 fn a_wrong_password_that_is_not_counted_is_not_called_counted() {
     let (folder, config) = cheap_config();

@@ -1,5 +1,5 @@
-//! The right PIN lets users in, whatever happens around them: many processes and threads at once, processes that are
-//! killed or stopped in the middle of a login, forks, a file that another process holds, a clock that is wrong.
+//! Tests that a correct PIN always logs in: with many concurrent processes and threads, processes killed or stopped
+//! during a login, forks, a token file locked by another process, and a wrong clock.
 
 use cryptoki_sys::*;
 use pkcs11_tests::alone::Alone;
@@ -37,7 +37,7 @@ fn many_right_pins_at_once_lock_nobody_out() {
     assert_eq!(at.flags() & COUNTED, 0, "no attempt is left counted");
 }
 
-/// A role: logs in again and again, each time like a new process.
+/// Child process: repeatedly initialises the library, logs in and finalises.
 #[test]
 #[ignore = "a role of the test above"]
 fn role_worker() {
@@ -49,7 +49,7 @@ fn role_worker() {
     }
 }
 
-/// A role: `login PIN` answers with the code.
+/// Child process: `login PIN` prints the return code.
 #[test]
 #[ignore = "a role of the tests below"]
 fn role_login() {
@@ -74,7 +74,7 @@ impl Stopped {
     }
 
     fn signal(&self, signal: i32) {
-        // SAFETY: a signal to a child that nobody has waited for yet, so the number is still its own.
+        // SAFETY: signals a child that has not been reaped, so its process ID cannot have been reused.
         assert_eq!(unsafe { libc::kill(self.0.process() as libc::pid_t, signal) }, 0);
     }
 }
@@ -85,7 +85,7 @@ impl Drop for Stopped {
     }
 }
 
-/// A token whose passwords take so long to stretch that a process can be caught in the middle.
+/// Creates a token whose password KDF is slow enough to interrupt a process during a login.
 fn slow_token() -> Alone {
     let at = Alone::new();
     let config = std::fs::read_to_string(&at.config).expect("configuration");
@@ -120,14 +120,14 @@ fn processes_killed_or_stopped_while_they_log_in_lock_nobody_out() {
     assert_eq!(at.flags() & COUNTED, 0);
 }
 
-/// The most memory that this process has had at any time, in MiB.
+/// Returns this process's peak resident memory, in MiB.
 fn peak() -> usize {
     let status = std::fs::read_to_string("/proc/self/status").expect("status");
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).expect("VmHWM");
     line.trim().trim_end_matches(" kB").parse::<usize>().expect("a number") / 1024
 }
 
-/// Threads log in with these PINs at once. Returns how often each code was answered.
+/// Logs in with each PIN in a separate thread, all at once. Returns the count of each return code.
 fn threads_log_in(module: &Module, pins: &[Vec<u8>]) -> BTreeMap<CK_RV, usize> {
     let start = std::sync::Barrier::new(pins.len());
     let log_in = |pin: &Vec<u8>| {
@@ -145,7 +145,7 @@ fn threads_log_in(module: &Module, pins: &[Vec<u8>]) -> BTreeMap<CK_RV, usize> {
     answers
 }
 
-/// With the default cost of passwords: 64 MiB each.
+/// Uses the default KDF parameters, which take 64 MiB for each login.
 #[test]
 fn a_hundred_threads_that_log_in_at_once_need_little_memory() {
     let (_folder, config) = cheap_config();
@@ -205,7 +205,7 @@ fn children_forked_during_a_login_log_in_themselves() {
     });
 }
 
-/// A role: begins a transaction on the token's file, and does not end it.
+/// Child process: begins a write transaction on the token file and keeps it open.
 #[test]
 #[ignore = "a role of the test below"]
 fn role_holder() {

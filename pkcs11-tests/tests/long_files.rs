@@ -1,4 +1,5 @@
-//! `strongroom crypto` over files that are longer than its memory, near and at a service, and over disks without room.
+//! Tests that `strongroom crypto` streams files larger than its memory, both in process and through a service, and
+//! handles a lack of disk space.
 
 mod vault;
 
@@ -10,10 +11,10 @@ use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 use vault::Vault;
 
-/// How long the files are. The debug build takes a second for each gigabyte or so.
+/// The size of the test files, in MiB. The debug build takes about a second per gigabyte.
 const MIB: usize = 80;
 
-/// The most memory that the command may have, in KiB.
+/// The limit on the command's resident memory, in KiB.
 const MEMORY: i64 = 64 << 10;
 
 struct Places {
@@ -25,7 +26,7 @@ impl Places {
     fn new() -> Places {
         let vault = Vault::new();
         let service = Service::start(&vault.path("strongroom.toml"));
-        // In parts: what this process has is counted for its children, too.
+        // Write in parts, because this process's memory use also counts towards its children's.
         let mut file = File::create(vault.path("long")).expect("a file");
         (0..MIB).for_each(|number| file.write_all(&vec![number as u8; 1 << 20]).expect("a part"));
         Places { vault, _service: service }
@@ -37,11 +38,11 @@ impl Places {
         command
     }
 
-    /// Runs a command that must succeed within the memory.
+    /// Runs a command that must succeed within the memory limit.
     fn run(&self, config: &str, line: &str) {
         let mut child = self.command(config, line).stdout(Stdio::null()).spawn().expect("strongroom");
         let (mut status, mut used) = (0, std::mem::MaybeUninit::<libc::rusage>::zeroed());
-        // SAFETY: waits for the child, into places of this function.
+        // SAFETY: waits for the child; both pointers refer to locals.
         let used = unsafe {
             assert_eq!(libc::wait4(child.id() as i32, &mut status, 0, used.as_mut_ptr()), child.id() as i32);
             used.assume_init()
@@ -66,7 +67,7 @@ fn a_file_of_any_length_needs_little_memory_near_and_at_a_service() {
         places.run(ways[0], line);
     }
     for (there, back) in [(ways[0], ways[1]), (ways[1], ways[0])] {
-        // What one way encrypts the other opens.
+        // Encrypt in process and decrypt through the service, and vice versa.
         for mechanism in ["aes-gcm", "aes-cbc-pad", "aes-ctr"] {
             places.run(there, &format!("crypto encrypt aes -m {mechanism} --data-path long --out sealed"));
             places.run(back, &format!("crypto decrypt aes -m {mechanism} --data-path sealed --out opened"));
@@ -104,12 +105,12 @@ fn pipes_give_what_files_give_and_nothing_that_is_not_authentic() {
     let mut decode = Command::new("base64");
     decode.args(["-di", "text"]).current_dir(places.vault.folder()).stdout(decoded);
     assert!(decode.status().expect("base64").success());
-    // After a rotation, the version that encrypted it opens it.
+    // After a rotation, the data is decrypted with the version that encrypted it.
     places.vault.said(&["key", "rotate", "aes"]);
     places.vault.said(&["key", "rotate", "aes", "--finish"]);
     assert!(piped("crypto decrypt aes", "sealed", "opened").status.success());
     assert!(places.are_same("long", "opened"));
-    // Cut off, or with a byte changed near its end.
+    // Truncate the ciphertext: once near its end, once further in.
     let sealed = File::options().write(true).open(places.vault.path("sealed")).expect("the ciphertext");
     for length in [(MIB as u64) << 20, 20 << 20] {
         sealed.set_len(length).expect("a cut");

@@ -1,6 +1,6 @@
-//! Every advertised mechanism goes through the same matrix. One call gives the same as several parts. Length queries,
-//! a retry after a buffer that was too small, and results that overwrite the input work. A wrong key, parameter or
-//! state is refused, and the session can be used afterwards.
+//! Runs every advertised mechanism through the same checks. Single-part and multi-part operations give the same result.
+//! Length queries, retries after CKR_BUFFER_TOO_SMALL and in-place operation work. A wrong key, parameter or state is
+//! rejected, and the session stays usable.
 
 mod matrix {
     pub mod derivation;
@@ -122,7 +122,8 @@ impl Bench {
         })
     }
 
-    /// The whole result, after a length query and an attempt with a buffer that is too small.
+    /// Runs a single-part operation, after a length query and an attempt with a buffer that is too small. Returns its
+    /// output.
     fn whole(&self, what: &str, mechanism: CK_MECHANISM, key: CK_OBJECT_HANDLE, input: &[u8]) -> Vec<u8> {
         let kind = mechanism.mechanism;
         self.start(what, mechanism, key).unwrap_or_else(|e| panic!("{what} {kind:#x}: {e:#x}"));
@@ -130,7 +131,7 @@ impl Bench {
         self.one_shot(what, input, null_mut(), &mut length).expect("length query");
         let mut out = vec![0; length as usize];
         if length > 0 {
-            // The padding may take some of what the query promised for a plaintext (`plaintexts.rs`).
+            // Because of padding, a plaintext may be shorter than the length query reported (`plaintexts.rs`).
             let least = if what == "decrypt" { 1 } else { length };
             let mut short = least - 1;
             assert_eq!(self.one_shot(what, input, out.as_mut_ptr(), &mut short), Err(CKR_BUFFER_TOO_SMALL));
@@ -366,7 +367,7 @@ impl Bench {
 }
 
 impl Bench {
-    /// Functions that the mechanism does not advertise are refused.
+    /// Checks that the functions which the mechanism does not advertise reject it.
     fn refuses_the_rest(&self, kind: CK_MECHANISM_TYPE, flags: CK_FLAGS) {
         let (module, session, key) = (&self.at.module, self.session, self.aes);
         let with = || {

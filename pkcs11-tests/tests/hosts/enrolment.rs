@@ -1,4 +1,4 @@
-//! Enrolment as people do it: pasted lines, damaged lines, and several clients on one machine.
+//! Tests enrolment with real-world input: pasted invitation lines, corrupted lines, and several clients on one machine.
 
 use super::{Site, has, identity};
 use base64::Engine;
@@ -30,7 +30,7 @@ fn wrapped(text: &str, width: usize, separator: &str) -> String {
     text.as_bytes().chunks(width).map(String::from_utf8_lossy).collect::<Vec<_>>().join(separator)
 }
 
-/// How a line arrives. `command` is what precedes it in the host's answer.
+/// Returns the forms in which a pasted line may arrive. `command` is the text that precedes it in the host's output.
 fn pasted_forms(command: &str, line: &str) -> Vec<Vec<u8>> {
     let whole = format!("{command} {line}");
     let texts = [
@@ -59,7 +59,7 @@ fn pasted_forms(command: &str, line: &str) -> Vec<Vec<u8>> {
     texts.into_iter().map(String::into_bytes).chain(encoded).collect()
 }
 
-/// A configuration that cannot be written. A line that is accepted fails there, before any connection.
+/// Returns an unwritable configuration path. A line that parses then fails on that path, before any connection is made.
 fn unwritable(site: &Site) -> PathBuf {
     site.config.join("config.toml")
 }
@@ -91,7 +91,7 @@ fn lines_without_a_checksum_are_read_in_all_forms() {
     let (live, down) = (&site.hosts[0].address, [address(), address()]);
     let old =
         |first: &str, second: &str| format!("{first},{second}/0/{}", BASE64_URL_SAFE_NO_PAD.encode(&secret));
-    // Such a code is sent. This host does not know it.
+    // An invitation code without a checksum is still sent. This host does not know the code.
     has(&refusal(&site.machine("web1"), &["enroll", &old(live, &down[0])]), "used already");
     for (form, text) in pasted_forms("strongroom enroll", &old(&down[0], &down[1])).iter().enumerate() {
         let said = errors(&with_input(&site.machine("web1"), &["enroll", "-"], text));
@@ -179,7 +179,7 @@ fn no_enrolment_overwrites_a_key() {
     let site = Site::new(1);
     let shared = site.machine("machine");
     let own = |name: &str| shared.with_file_name(format!("{name}.toml"));
-    // At the same time: three configurations in one folder, and three tokens' slots in one configuration.
+    // Enrol concurrently: three configurations in one directory, and three slots in one configuration.
     let taps = [(); 3].map(|()| Tap::before(&site.hosts[0]));
     let apart = ["a", "b", "c"].map(|name| (own(name), site.invite(name)));
     let together =

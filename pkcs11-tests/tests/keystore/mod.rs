@@ -1,4 +1,5 @@
-//! A token with a key store for AWS KMS, made by the command, and the service that answers for it.
+//! Fixture for the AWS KMS tests: a token with an external key store, created with the CLI, and the proxy that serves
+//! it.
 
 // Each test uses only a part of this.
 #![allow(dead_code)]
@@ -24,7 +25,7 @@ impl KeyStore {
         KeyStore::with(&[])
     }
 
-    /// `options`: further words for `kms create-store`.
+    /// `options` are extra arguments for `kms create-store`.
     pub fn with(options: &[&str]) -> KeyStore {
         let vault = Vault::new();
         let certificates = Certificates::new(vault.folder());
@@ -33,7 +34,7 @@ impl KeyStore {
         KeyStore { vault, certificates, pay }
     }
 
-    /// `strongroom kms serve` with these further words.
+    /// Builds the command `strongroom kms serve`, with extra arguments.
     pub fn command(&self, words: &[&str]) -> Command {
         self.vault.command(&[&["kms", "serve"], words].concat())
     }
@@ -49,13 +50,13 @@ impl KeyStore {
     }
 }
 
-/// A key store of the acting user.
+/// Creates a key store owned by the current user.
 pub fn make_store(vault: &Vault, name: &str, options: &[&str]) -> Store {
     vault.said(&[&["kms", "create-store", name, "--region", REGION], options].concat());
     Store::read(&vault.path(&format!("{name}.json")), REGION)
 }
 
-/// Gives a request an id of its own, by which its line in the log is found.
+/// Sets a request's ID, so that its line can be found in the log.
 pub fn called(request: Request, id: &str) -> Request {
     request.with(|body| body["requestMetadata"]["kmsRequestId"] = id.into())
 }
