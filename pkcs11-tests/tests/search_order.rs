@@ -13,7 +13,7 @@ use std::ptr::null_mut;
 const LABEL: &[u8] = b"the same for all";
 const BUILT_IN: &str = "built-in";
 
-/// Creates a key or a data object for which [`object_name`] returns `name`.
+/// Creates a key or a data object whose [`name`] is the given one.
 fn create(
     module: &Module,
     session: CK_SESSION_HANDLE,

@@ -1,5 +1,6 @@
-//! Session objects survive a restart, a failover and a fork, as sealed copies that the client keeps. `remote_equivalence`
-//! compares them with those of a local token. These tests are about what a client can do with such a copy.
+//! Session objects survive a restart, a failover and a fork, because the client keeps sealed (encrypted and
+//! authenticated) copies of them. `remote_equivalence` compares their behaviour with a local token's. These tests check
+//! what a client can and cannot do with such a copy.
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{SUSPENDED, bytes, no, number, set, yes};
@@ -51,7 +52,8 @@ fn mac(module: &Module, session: CK_SESSION_HANDLE, key: CK_OBJECT_HANDLE) -> Re
     Ok(mac)
 }
 
-/// A program at a relay, which hands each request and its response to `watch`.
+/// Loads the module behind a proxy, which passes each request and its response to `watch`, and forwards what that
+/// returns.
 fn relayed(config: &Path, mut watch: impl FnMut(&[u8], Vec<u8>) -> Vec<u8> + Send + 'static) -> Module {
     let (relay, mut pass) = (config.with_file_name("relay"), passing(socket(config)));
     stand_in(&relay, move |request| match pass(request) {
@@ -63,13 +65,13 @@ fn relayed(config: &Path, mut watch: impl FnMut(&[u8], Vec<u8>) -> Vec<u8> + Sen
     program(&client)
 }
 
-/// The sealed object in the response to a call that created one. It is the rest of the trailer's only field.
+/// Extracts the sealed object from the response to a call that created one. It is the rest of the trailer's only field.
 fn sealed(response: &[u8]) -> Vec<u8> {
     let (code, output) = results(response);
     response[native::answer(code, &output).len() + 4 + (4 + 4) + (8 + 4)..].to_vec()
 }
 
-/// Another client of a service, which sends requests of its own.
+/// A second client of the service, which sends raw protocol requests without the module.
 struct RawClient<F>(F, u64);
 
 fn raw_client(config: &Path, pin: Option<&[u8]>) -> RawClient<impl FnMut(&[u8]) -> Vec<u8> + use<>> {
@@ -178,7 +180,7 @@ fn session_keys_survive_a_new_pin_but_no_revocation() {
     let (private, public) =
         (known_key(&module, session, &[]), known_key(&module, session, &[no(CKA_PRIVATE)]));
     let expected = mac(&module, session, private).expect("a MAC");
-    // The first password of the user's own gives them new keys.
+    // Replacing the temporary password gives the user new keys.
     assert_eq!(module.set_pin(session, PIN, b"one of my own"), Ok(()));
     for next in [0, 1] {
         hosts[next].restart(&[]);

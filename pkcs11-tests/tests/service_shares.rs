@@ -1,5 +1,5 @@
-//! What one account may take of a service, so that programs of the others go on. These tests need root, to run programs of
-//! two accounts.
+//! Tests the service's per-account quotas, which keep one OS account from starving the others. Most of these tests need
+//! root, to run clients under two accounts.
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{Attribute, bytes, no, number, yes};
@@ -21,7 +21,8 @@ const GREEDY: u32 = 65534;
 const MODEST: u32 = 65533;
 const MIB: usize = 1 << 20;
 
-/// A token for a service of the two accounts, with these options, and a key of the user's.
+/// Creates a token with one user key, and a service configuration with these options that admits root and both test
+/// accounts.
 fn prepared(options: &str) -> (TempDir, PathBuf) {
     let (folder, config) = cheap_config();
     std::fs::set_permissions(folder.path(), PermissionsExt::from_mode(0o711)).expect("mode");
@@ -46,7 +47,8 @@ fn data(length: usize, content: &[u8]) -> [Attribute; 3] {
     [number(CKA_CLASS, CKO_DATA), no(CKA_TOKEN), bytes(CKA_VALUE, &content[..length])]
 }
 
-/// Makes session objects until the service refuses one, then gives them back. Returns how many there were.
+/// Creates session objects until the quota is exhausted, and returns their number. They stay until the sessions are
+/// closed.
 fn fill(module: &Module, length: usize) -> Result<usize, CK_RV> {
     let (session, content, mut made) = (module.session(RW)?, vec![7; length], Vec::new());
     let refused = loop {
@@ -72,7 +74,7 @@ fn mac(module: &Module) -> Result<(), CK_RV> {
     check(call!(module, C_CloseSession, session))
 }
 
-/// A key by PBKDF2 with so many iterations.
+/// Derives a key with PBKDF2 and the given iteration count.
 fn derive(module: &Module, iterations: CK_ULONG) -> Result<(), CK_RV> {
     let session = module.session(RW)?;
     let (mut salt, mut password, mut length) = ([3; 16], *b"a password", 10);
@@ -114,7 +116,7 @@ fn role_client() {
             ];
             answer(module.create(module.user(), &key).map(drop))
         }
-        // Before the first connection: the service sees who this program is from then on.
+        // Switches account. This must precede the first connection, which is when the service identifies the client.
         "become" => {
             let account = rest.parse().expect("a number");
             // SAFETY: this process gives up root's rights.
@@ -125,7 +127,7 @@ fn role_client() {
             Err(code) => code.to_string(),
         },
         "empty" => answer(check(call!(module, C_CloseAllSessions, 0))),
-        // The beginning of long requests, whose rest never comes.
+        // Sends the first part of large requests, and never the rest.
         "begin" => {
             let (socket, count) = rest.split_once('*').expect("a socket and a number");
             for _ in 0..count.parse().expect("a number") {
@@ -182,7 +184,7 @@ fn as_root_an_account_that_fills_its_memory_leaves_room_for_others() {
         assert!(length == 4 * MIB || greedy.number("mac it") == CKR_HOST_MEMORY);
         assert_eq!((greedy.ask("empty it"), greedy.ask("mac it")), ("0".into(), "0".into()));
     }
-    // Half requests take no more memory than whole ones.
+    // Incomplete requests use no more memory than complete ones.
     assert_eq!(greedy.ask(&format!("begin {}*40", socket(&config).display())), "0");
     assert!(service.resident() < 400 * MIB, "{}", service.resident());
     assert_eq!(modest.ask("mac it"), "0");
@@ -218,14 +220,14 @@ fn as_root_a_program_of_another_account_makes_no_token_and_resets_none() {
     assert_eq!(client(&service, 0).ask("reset it"), "0", "root could do it anyway");
 }
 
-/// The clients of a service, a line each.
+/// Returns the output of `serve status`, which has a line for each client.
 fn status(config: &Path) -> String {
     let mut ask = Command::new(command());
     let status = ask.args(["serve", "status", "--socket"]).arg(socket(config)).output();
     String::from_utf8(status.expect("the command").stdout).expect("text")
 }
 
-/// How many clients a service has.
+/// Counts the service's clients that belong to this test.
 fn clients(config: &Path) -> usize {
     status(config).lines().filter(|line| line.contains("service_shares")).count()
 }
@@ -250,7 +252,7 @@ fn a_calculation_ends_with_its_client_or_has_a_limit() {
         (client.ask("derive 1000"), client.number("derive 4000000000")),
         ("0".into(), CKR_MECHANISM_PARAM_INVALID)
     );
-    // Twenty of them take minutes.
+    // Twenty RSA-8192 key generations would take minutes.
     let many: Vec<_> = (0..20).map(|_| Role::start(&service.client, "role_client")).collect();
     let begun = many.into_iter().map(|mut one| {
         one.begin("rsa it");

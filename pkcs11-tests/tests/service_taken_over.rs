@@ -1,8 +1,9 @@
-//! A service that somebody took over answers each function with writes to all memory that it knows of, and with lengths
-//! that are too great. A program's memory must not change but where PKCS#11 has an output.
+//! Tests that a compromised service cannot corrupt a client's memory. A mock service responds to each function with
+//! writes to every address that it knows, and with oversized lengths. The client's memory may change only where PKCS#11
+//! defines an output.
 //!
-//! `functions/` makes the calls, through a stand-in that passes them on to a real service. Before that, another program
-//! repeats each call with the same memory, and its service is the one that was taken over.
+//! `functions/` makes the calls, through a proxy that forwards them to a real service. Before each call is forwarded, a
+//! second copy of the module replays it with the same memory against the malicious mock.
 
 #[path = "functions/life.rs"]
 mod life;
@@ -28,7 +29,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use victim::Victim;
 
-/// Functions that concern no token, or sessions and searches, which are the library's own.
+/// Functions that the client library handles itself: those that involve no token, and those for sessions and searches.
 const LOCAL: [&str; 15] = [
     "C_CloseAllSessions",
     "C_CloseSession",
@@ -47,7 +48,7 @@ const LOCAL: [&str; 15] = [
     "C_WaitForSlotEvent",
 ];
 
-/// What each mechanism can do.
+/// Returns the capability flags of each mechanism.
 fn mechanisms(module: &Module) -> BTreeMap<CK_MECHANISM_TYPE, CK_FLAGS> {
     let (mut kinds, mut count) = ([0; 1000], 1000);
     assert_eq!(call!(module, C_GetMechanismList, 0, kinds.as_mut_ptr(), &mut count), CKR_OK);
@@ -75,7 +76,7 @@ fn a_service_reaches_nothing_but_results() {
             return pass(message);
         }
         let call = Call::read(message);
-        // A beginning that was made before may come with the next call, when its memory is gone.
+        // A repeated Init call may be deferred until the next call, when its memory is no longer valid.
         let first =
             call.memory.first().and_then(|(_, _, content)| content.as_ref()?.first_chunk::<8>().copied());
         let is_programs = call.name.starts_with("C_") && !LOCAL.contains(&&*call.name);
@@ -103,7 +104,8 @@ fn a_service_reaches_nothing_but_results() {
     let calls = parameters::calls(&mechanisms(&life.module));
     life.end();
     let mut found = found.lock().expect("findings");
-    // In another thread, which has a heap of its own: the one with these parameters does not change meanwhile.
+    // Runs in another thread, which has its own heap, so that the heap holding these parameters does not change
+    // meanwhile.
     let repeated = || calls.iter().flat_map(|(name, words)| victim.repeat(name, words)).collect::<Vec<_>>();
     found.1.extend(std::thread::scope(|scope| scope.spawn(repeated).join().expect("findings")));
     assert!(found.1.is_empty(), "{} findings:\n{}", found.1.len(), found.1.join("\n"));

@@ -1,7 +1,9 @@
-//! Libraries and services of different versions. `conversations/` has what each version of both said to each other, and the
-//! service built now answers an older library as its own service did. The library built now can do without what is newer.
+//! Tests protocol compatibility between client libraries and services of different versions. `conversations/` holds the
+//! recorded requests and responses of each version. The current service must respond to an older library as that
+//! library's own service did, and the current library must work without the newer requests.
 //!
-//! `SNAPSHOTS=overwrite cargo test -p pkcs11-tests --test service_versions` writes the conversation of the present version.
+//! `SNAPSHOTS=overwrite cargo test -p pkcs11-tests --test service_versions` records the conversation of the current
+//! version.
 
 #[path = "service_versions/conversation.rs"]
 mod conversation;
@@ -22,7 +24,7 @@ use std::time::Duration;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// A program that uses much of a token at a service. It uses the same addresses each time.
+/// Child process: exercises many functions of a remote token, with the same memory addresses in each run.
 #[test]
 #[ignore = "a role of the tests below"]
 fn role_program() {
@@ -37,7 +39,7 @@ fn folder() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("conversations")
 }
 
-/// The conversations of all versions.
+/// Loads the recorded conversations of all versions.
 fn conversations() -> Vec<(PathBuf, Vec<Pair>)> {
     let files = std::fs::read_dir(folder()).expect("conversations").map(|file| file.expect("a file").path());
     let all: Vec<_> =
@@ -46,7 +48,7 @@ fn conversations() -> Vec<(PathBuf, Vec<Pair>)> {
     all
 }
 
-/// Stands in for a service. Returns the configuration of a program, whose log is beside it.
+/// Starts a mock service. Returns the path of a client configuration for it; the client's log is in the same directory.
 fn stand_in(folder: &Path, answer: impl FnMut(&[u8]) -> Vec<u8> + Send + 'static) -> PathBuf {
     let place = folder.join("stand-in");
     native::stand_in(&place, answer);
@@ -60,7 +62,7 @@ fn stand_in(folder: &Path, answer: impl FnMut(&[u8]) -> Vec<u8> + Send + 'static
     config
 }
 
-/// Writes the conversation of the present version, if that is wanted.
+/// Records the conversation of the current version, if `SNAPSHOTS=overwrite` is set.
 fn record() {
     if std::env::var_os("SNAPSHOTS").is_none_or(|word| word != "overwrite") {
         return;
@@ -89,7 +91,7 @@ fn older_libraries_are_understood() {
     }
 }
 
-/// Says to the service of now what a library once said.
+/// Replays an older library's recorded requests against the current service, and compares the responses.
 fn an_older_library(pairs: &[Pair]) {
     let (_folder, config) = cheap_config();
     let _service = Service::start(&config);
@@ -105,8 +107,8 @@ fn an_older_library(pairs: &[Pair]) {
     }
 }
 
-/// The library of now uses a service that knows C functions only. That such a service answers as the present one does, the other
-/// half shows.
+/// The current library works with a service that supports only the PKCS#11 functions. The replay test above shows that
+/// such a service responds as the current one does.
 #[test]
 fn a_service_without_the_newest_requests_is_good_enough() {
     let (folder, config) = cheap_config();
@@ -133,7 +135,7 @@ fn a_library_says_why_it_cannot_talk_to_a_service() {
         (0, "it is no service of Strongroom"),
     ] {
         let folder = tempfile::tempdir().expect("a folder");
-        // It says nothing more, and does not hang up.
+        // The mock sends only its version, and keeps the connection open.
         let config = stand_in(folder.path(), move |_| vec![version]);
         let mut program = Role::start(&config, "role_program");
         assert_eq!(program.number("open it"), CKR_TOKEN_NOT_PRESENT, "{version:#x}");
@@ -160,7 +162,8 @@ fn a_service_speaks_the_older_of_two_versions() {
         let (code, _) = native::results(&receive(&stream).expect("an answer"));
         assert_eq!(code, CKR_FUNCTION_NOT_SUPPORTED);
     }
-    // A client that speaks neither protocol gets the version of p11-kit's protocol, and the service hangs up.
+    // A client that speaks neither protocol gets the version of p11-kit's protocol, and the service closes the
+    // connection.
     let mut answer = Vec::new();
     let end = connect(0x80).read_to_end(&mut answer);
     assert!(answer == [2] && end.is_ok_and(|length| length == 1));

@@ -1,5 +1,5 @@
-//! SLH-DSA through the C interface: every parameter set, verified by another implementation (`fips205`), NIST's
-//! vectors of keys, import, wrapping, and the command. Slow without optimisation (ci/suites).
+//! Tests SLH-DSA through the C interface: every parameter set against an independent implementation (`fips205`), NIST's
+//! key vectors, import, wrapping, and the CLI. Slow without optimisation (see `ci/suites`).
 
 use cryptoki_sys::*;
 use fips205::traits::{SerDes, Verifier};
@@ -12,8 +12,8 @@ type Check = fn(&[u8], &[u8], &[u8], &[u8]) -> bool;
 
 macro_rules! sets {
     ($($set:ident $name:literal $theirs:ident;)+) => {
-        /// Parameter set, its name in FIPS 205, the lengths of a public key and a signature, and the other
-        /// implementation.
+        /// Each parameter set with its FIPS 205 name, its public key length, its signature length, and the independent
+        /// verifier.
         const SETS: &[(CK_ULONG, &str, usize, usize, Check)] = &[$((
             $set,
             $name,
@@ -173,7 +173,7 @@ fn wrapped_keys_come_back() {
     }
 }
 
-/// The command makes a key pair and signs, and the module verifies.
+/// The CLI generates a key pair and signs, and the module verifies.
 #[test]
 fn the_command_has_them() {
     let at = fixture();

@@ -1,5 +1,5 @@
-//! Slots and users: fixed slot numbers, tokens that are independent of each other, several users, and a log that
-//! reports what happened, but no secrets.
+//! Tests multiple slots and users: stable slot IDs, isolation between tokens and between users, and a log that records
+//! calls but no secrets.
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{bytes, no, number, yes};
@@ -109,7 +109,7 @@ fn tokens_are_apart(module: &Module) {
     assert_eq!(call!(module, C_CloseAllSessions, SLOTS[1]), CKR_OK);
 }
 
-/// The command makes a second user. Each user sees only their own objects.
+/// Creates a second user with the CLI, and checks that each user sees only their own private objects.
 fn people_are_apart(module: &Module, config: &Path) {
     let target = std::env::var_os("CARGO_TARGET_DIR")
         .map_or_else(|| Path::new(env!("CARGO_MANIFEST_DIR")).join("../target"), PathBuf::from);

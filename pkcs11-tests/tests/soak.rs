@@ -1,7 +1,7 @@
-//! A storm on one host: processes with several threads log in, and make, use and destroy keys of one token, and are
-//! killed at random. Afterwards, every change that was answered with CKR_OK is there, and the right password never
-//! locked anybody out. `ci/soak` runs it for minutes. SOAK_SECONDS sets how long it lasts, SOAK_SEED which storm it
-//! is.
+//! Stress test on one host: multi-threaded processes log in to one token, create and destroy keys, and are killed at
+//! random. Afterwards, every change that returned `CKR_OK` must be present, and logins with the correct password must
+//! not have caused a lockout. `ci/soak` runs it for minutes. `SOAK_SECONDS` sets the duration, and `SOAK_SEED` the
+//! random seed.
 
 use cryptoki_sys::*;
 use pkcs11_tests::chance::{Chance, setting};
@@ -17,18 +17,19 @@ use std::time::{Duration, Instant};
 
 const PROCESSES: usize = 8;
 const THREADS: usize = 4;
-/// The fewest processes to kill and keys to make. A storm with less shows nothing, so it continues until then.
+/// The minimum numbers of killed processes and of created keys. A shorter run proves nothing, so the test continues
+/// until both are reached.
 const LEAST: (usize, usize) = (8, 50);
 
-/// The beginning of every key's label.
+/// The prefix of every key's label.
 const LABEL: &str = "storm-";
 
-/// Reports to the process that started this one. It is a single write, which a kill cannot cut.
+/// Reports an event to the parent process. It is a single write, so a kill cannot truncate it.
 fn say(word: &str, label: &str) {
     std::io::stdout().write_all(format!("{word} {label}\n").as_bytes()).expect("a pipe");
 }
 
-/// Makes keys, and destroys each third one. No other thread uses these names.
+/// Generates keys in an endless loop, and destroys every third. No other thread uses these labels.
 fn work(module: &Module, name: &str) {
     let session = module.session(RW).expect("C_OpenSession");
     for round in 0.. {
@@ -37,7 +38,7 @@ fn work(module: &Module, name: &str) {
         let key = module.generate(session, CKM_AES_KEY_GEN, &template).expect("C_GenerateKey");
         say("made", &label);
         if round % 3 == 2 {
-            // If the process is killed during this, the key may be there or not.
+            // If the process is killed during this call, the key may or may not exist.
             say("ending", &label);
             assert_eq!(module.destroy(session, key), Ok(()));
             say("ended", &label);
@@ -61,7 +62,7 @@ fn role_worker() {
     });
 }
 
-/// Starts a process of the storm. Its lines come through the channel, also those from before it was killed.
+/// Starts a worker process. Its output lines are sent to the channel, including those written just before it is killed.
 fn begin(config: &Path, said: &Sender<String>) -> Child {
     let mut child = Command::new(std::env::current_exe().expect("this program"))
         .args(["--exact", "role_worker", "--ignored", "--nocapture", "--test-threads=1"])
@@ -82,7 +83,7 @@ fn begin(config: &Path, said: &Sender<String>) -> Child {
 #[derive(Default)]
 struct Told {
     made: BTreeSet<String>,
-    /// Keys that may be there or not.
+    /// Keys whose destruction was in progress, so they may or may not exist.
     ending: BTreeSet<String>,
     ended: BTreeSet<String>,
 }
@@ -90,7 +91,7 @@ struct Told {
 impl Told {
     fn hear(&mut self, lines: impl Iterator<Item = String>) {
         for line in lines {
-            // Lines of the test program itself have other words.
+            // Other lines come from the test harness.
             let Some((word, label)) = line.split_once(' ') else { continue };
             let label = label.to_owned();
             match word {
@@ -103,7 +104,7 @@ impl Told {
     }
 }
 
-/// Kills and starts processes until the time is over. Returns how many were killed.
+/// Kills and restarts workers until the time is up. Returns how many were killed.
 fn storm(config: &Path, chance: &mut Chance, told: &mut Told) -> usize {
     let (said, heard): (Sender<String>, Receiver<String>) = channel();
     let end = Instant::now() + Duration::from_secs(setting("SOAK_SECONDS", 5));
@@ -128,7 +129,7 @@ fn storm(config: &Path, chance: &mut Chance, told: &mut Told) -> usize {
     killed + PROCESSES
 }
 
-/// The labels of all keys that are there.
+/// Returns the labels of all secret keys in the token.
 fn labels(module: &Module, session: CK_SESSION_HANDLE) -> Vec<String> {
     let keys = module.find(session, &[number(CKA_CLASS, CKO_SECRET_KEY)]).expect("C_FindObjects");
     let label = |key| module.attribute(session, key, CKA_LABEL).expect("CKA_LABEL");

@@ -1,4 +1,5 @@
-//! Moving from SoftHSM2: `strongroom key import pkcs11` imports keys and certificates from a real SoftHSM2.
+//! Tests migration from SoftHSM2: `strongroom key import pkcs11` imports keys and certificates from a real SoftHSM2
+//! token.
 
 mod vault;
 
@@ -10,7 +11,7 @@ use vault::Vault;
 
 const IV: &str = "00112233445566778899aabbccddeeff";
 
-/// A vault with a SoftHSM2 in its folder.
+/// A Strongroom token, with SoftHSM2 tokens to migrate from in the same directory.
 struct Move {
     vault: Vault,
     library: &'static Path,
@@ -34,7 +35,7 @@ impl Move {
         (ran.status.code(), String::from_utf8_lossy(&[ran.stdout, ran.stderr].concat()).into_owned())
     }
 
-    /// Runs a tool on the old token.
+    /// Runs a tool on the SoftHSM2 token.
     fn there(&self, tool: &str, words: &[&str]) -> String {
         let (code, said) = self.at_home(Command::new(tool).args(words));
         assert_eq!(code, Some(0), "{tool} {words:?}: {said}");
@@ -57,7 +58,7 @@ impl Move {
     }
 }
 
-/// Each row's object on the old token, with its outcome, label and CKA_ID.
+/// Parses the import's JSON output into sorted rows: the source object, the outcome, the label and the `CKA_ID`.
 fn rows(said: &str) -> Vec<[String; 4]> {
     let answer: Json = serde_json::from_str(said).expect("JSON");
     let data = if answer["error_code"] == 0 { &answer["data"] } else { &answer["shown"] };
@@ -92,7 +93,7 @@ fn keys_and_certificates_come_over() {
         let write = "--write-object aes --type secrkey --key-type AES:32 --extractable";
         new.pkcs11_tool(&format!("{write} --label {label} --id {id}{more}"));
     }
-    // This length is no multiple of the blocks that key wrapping uses.
+    // This length is not a multiple of the key wrap block size.
     new.pkcs11_tool("--keygen --key-type GENERIC:20 --label mac --id a5 --extractable --sensitive");
     let before = new.pkcs11_tool("--list-objects");
 

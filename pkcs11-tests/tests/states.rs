@@ -1,5 +1,5 @@
-//! C_GetOperationState and C_SetOperationState: a saved operation continues as if nothing had happened in between, and
-//! nothing else is ever accepted as a saved state.
+//! Tests `C_GetOperationState` and `C_SetOperationState`: a restored operation continues as if it had not been
+//! interrupted, and only an authentic saved state is accepted.
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{P256, bytes, yes};
@@ -15,7 +15,7 @@ struct Run {
     session: CK_SESSION_HANDLE,
 }
 
-/// The output of a call.
+/// Calls `run` with a large output buffer, and returns the output.
 fn output(mut run: impl FnMut(*mut CK_BYTE, &mut CK_ULONG) -> CK_RV) -> Result<Vec<u8>> {
     let (mut out, mut length) = (vec![0; 20_000], 20_000);
     check(run(out.as_mut_ptr(), &mut length))?;
@@ -160,8 +160,8 @@ fn a_state_can_be_used_again_and_takes_the_place_of_what_runs() {
     }
 }
 
-/// pkcs11-provider 1.0 copies each signature into another session and finishes the first one. Then it uses the session
-/// with the copy for the next signature, so the copy has to give way.
+/// pkcs11-provider 1.0 copies each signing operation into another session, and finishes only the original. It then
+/// reuses the session with the copy for the next signature, so a new Init must replace the copy.
 #[test]
 fn a_restored_operation_that_nobody_continued_gives_way() {
     let (run, other) = (Run::new(), Run::new());
@@ -185,7 +185,7 @@ fn a_restored_operation_that_nobody_continued_gives_way() {
     other.restore_with(&state, 0, one.private).expect("restore");
     other.sign_update(b"");
     assert_eq!(begin(other.session, two.private), CKR_OPERATION_ACTIVE, "it was continued");
-    // The state held two operations. If the signature gives way, the digest still continues.
+    // The state held two operations. If the signature is replaced, the digest still continues.
     other.digest_init(CKM_SHA256);
     other.digest_update(b"beside").expect("update");
     let both = other.save().expect("save");
@@ -290,7 +290,7 @@ fn two_states_cannot_be_spliced() {
     assert_eq!(run.restore(&[&one[..11], &two[11..]].concat()), Err(CKR_SAVED_STATE_INVALID));
 }
 
-/// Some mechanisms collect all data, so their state would be as long. SHAKE has no state that can be saved.
+/// Some mechanisms buffer all input, so their state would be as long as the data. SHAKE's state cannot be exported.
 #[test]
 fn what_cannot_be_saved_says_so() {
     let run = Run::new();
@@ -318,7 +318,8 @@ fn what_cannot_be_saved_says_so() {
         assert_eq!(again, CKR_OPERATION_ACTIVE, "it still runs");
         check(call!(module, C_SignInit, run.session, null_mut(), 0)).expect("its end");
     }
-    // One password is for one use. OpenSSL's provider then goes on with the original; it would sign with the copy.
+    // One context-specific login authorises one use. When saving fails, OpenSSL's provider continues with the original
+    // operation; otherwise it would sign with the copy.
     let asking = [yes(CKA_ALWAYS_AUTHENTICATE)];
     let curve = [bytes(CKA_EC_PARAMS, P256)];
     let pair = module.generate_pair(run.session, CKM_EC_KEY_PAIR_GEN, &curve, &asking).expect("a pair");
@@ -380,7 +381,8 @@ fn a_signature_goes_on_with_its_key_named_again() {
     }
 }
 
-/// For whole and shortened MACs, the state reveals nothing of the key, and continues with no other key.
+/// For full-length and truncated MACs, the state reveals nothing about the key, and can only be restored with the same
+/// key.
 #[test]
 fn a_mac_goes_on_with_its_key_named_again() {
     let (run, other) = (Run::new(), Run::new());
@@ -405,7 +407,7 @@ fn a_mac_goes_on_with_its_key_named_again() {
             run.sign_init(kind, key);
             run.sign_update(&DATA[..cut]);
             let state = run.save().expect("save");
-            // The state is encrypted anew each time, so that nobody learns anything by comparing states.
+            // Each save encrypts the state afresh, so that comparing states reveals nothing.
             assert_ne!(run.save().expect("save"), state, "{kind:#x}");
             run.sign_update(b"this way");
             other.restore_with(&state, 0, key).expect("restore");

@@ -1,4 +1,4 @@
-//! Where a saved operation state is no longer accepted: in another slot, after logout, after C_Finalize.
+//! Tests when a saved operation state becomes invalid: in another slot, after logout, and after `C_Finalize`.
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::P256;

@@ -1,4 +1,4 @@
-//! What the command does for people at a terminal: a login that lasts (`strongroom login`), and names after Tab.
+//! Tests the CLI's terminal features: persistent logins (`strongroom login`), and tab completion of key and user names.
 
 mod vault;
 
@@ -6,12 +6,12 @@ use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 use vault::Vault;
 
-/// Runs a line of shell in a session of its own, as a terminal has it, where no variable has a password.
+/// Runs a shell command line in a new process session, as a terminal would, with no password in the environment.
 fn at_a_terminal(vault: &Vault, line: &str) -> Output {
     let own = vault.command::<&str>(&[]);
     let tool = std::path::Path::new(own.get_program()).parent().expect("its folder").to_owned();
     let path = std::env::var("PATH").unwrap_or_default();
-    // `exit` keeps the shell from running the last command in its own place.
+    // The trailing `exit` keeps the shell from `exec`ing the last command.
     let mut shell = Command::new("setsid");
     shell.args(["--wait", "bash", "-c", &format!("{line}\nexit $?")]).current_dir(vault.folder());
     shell.env("PATH", format!("{}:{path}", tool.display())).env("HOME", vault.folder());
@@ -23,7 +23,7 @@ fn words(ran: &Output) -> String {
     String::from_utf8_lossy(&[&ran.stdout[..], &ran.stderr].concat()).into_owned()
 }
 
-/// What Tab shows at the end of this line.
+/// Returns a shell command that prints the tab completions for the end of this line.
 fn tab(line: &str) -> String {
     let last = line.split(' ').count() - 1;
     format!(
@@ -47,7 +47,7 @@ fn a_login_is_for_its_terminal_and_its_time() {
         &format!("set -e; {LOGIN}; strongroom key create web; strongroom key info web"),
     );
     assert!(ran.status.success() && words(&ran).contains("alice"), "{}", words(&ran));
-    // Another terminal, while the first one is still there.
+    // A second terminal, while the first is still open.
     let line = format!("{LOGIN}; setsid --wait strongroom key list");
     let other = at_a_terminal(&vault, &line);
     assert!(!other.status.success() && words(&other).contains("Password of"), "{}", words(&other));
@@ -60,7 +60,7 @@ fn a_login_is_for_its_terminal_and_its_time() {
     assert!(wrong.status.success() && words(&wrong).contains("is wrong"), "{}", words(&wrong));
 }
 
-/// Asks the process that holds the login of this shell for the password, as the command does.
+/// Shell code that requests the password from the process holding this shell's login, as the CLI does.
 const ASK: &str = r#"
 name=$(grep -o "strongroom-login-$UID-$$-.*" /proc/net/unix)
 ask='use Socket; $SIG{PIPE} = "IGNORE"; socket(S, AF_UNIX, SOCK_STREAM, 0); connect(S, pack("S a*", AF_UNIX, "\0$ARGV[0]")) or die $!;
@@ -88,7 +88,7 @@ fn only_programs_of_its_terminal_and_account_get_the_password() {
         return;
     }
     assert_eq!(answer("setpriv --reuid 65534 --clear-groups"), "", "another account");
-    // The kernel gives the memory of such a process to root, and not to its account.
+    // The kernel makes root, not the process's account, the owner of such a process's `/proc/PID/mem`.
     let hold = "setpriv --reuid 65534 --clear-groups strongroom login --hold token --for 5s";
     let line = format!(
         "coproc {{ printf 'a\\nb' | exec {hold}; }}; read -rN 1 -u ${{COPROC[0]}}\n\
@@ -98,7 +98,7 @@ fn only_programs_of_its_terminal_and_account_get_the_password() {
     assert_eq!(String::from_utf8_lossy(&ran.stdout), "0\n", "{}", words(&ran));
 }
 
-/// Takes the name of the login's socket, fills its queue, and never accepts a connection.
+/// Shell code that binds the name of the login socket, fills its backlog, and never accepts a connection.
 const SQUAT: &str = r#"
 squat='use Socket; $| = 1; $name = pack("S a*", AF_UNIX, "\0$ARGV[0]"); socket(S, AF_UNIX, SOCK_STREAM, 0);
     bind(S, $name) or die $!; listen(S, 0); socket(C, AF_UNIX, SOCK_STREAM, 0); connect(C, $name); print "+"; <STDIN>'
@@ -141,7 +141,7 @@ fn a_new_password_costs_one_attempt() {
     assert_eq!(alice.expect("alice")["failures"], 1);
 }
 
-/// `user change-password` asks for the present password, even while a login lasts.
+/// `user change-password` prompts for the current password, even during a persistent login.
 #[test]
 fn what_asks_for_the_password_itself_asks_again() {
     let vault = vault();

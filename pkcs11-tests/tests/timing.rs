@@ -1,10 +1,10 @@
-//! Whether the time of a PKCS#1 v1.5 decryption reveals if the padding is valid (Bleichenbacher, Marvin). `ci/timing`
-//! runs this, because it takes long and needs a quiet machine.
+//! Timing side-channel test: checks whether the duration of a PKCS#1 v1.5 decryption reveals if the padding is valid
+//! (Bleichenbacher, Marvin). Only `ci/timing` runs it, because it is slow and needs a quiet machine.
 //!
-//! Calls of all classes take turns in random order. Welch's t-test compares each class of bad padding with valid ones.
-//! Two classes are valid and made in the same way: the difference between them comes from the machine, and is the
-//! measure for all others. One more class is valid, but followed by a little extra work. The test must notice that
-//! difference, or it would notice none.
+//! Ciphertexts of all classes are decrypted in random order, and Welch's t-test compares each class of bad padding with
+//! valid padding. There are two controls. A second valid class is generated in the same way as the first, so any
+//! difference between the two is machine noise. A third valid class is followed by a short delay, which the test must
+//! detect to show that it is sensitive enough.
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{number, yes};
@@ -12,14 +12,14 @@ use pkcs11_tests::params::mechanism;
 use pkcs11_tests::{call, check, fixture};
 
 const LENGTH: usize = 256;
-/// How many ciphertexts a class has, so that the time of a single number does not count.
+/// The number of ciphertexts in each class, so that no single value dominates the timing.
 const POOL: usize = 64;
-/// Two classes differ if their t is above this.
+/// Two classes differ if their t statistic exceeds this.
 const DIFFERENT: f64 = 4.5;
-/// The part of the measurements that is kept. The machine causes the slowest ones in each class.
+/// The fraction of measurements that is kept. The slowest ones in each class are machine noise.
 const KEPT: f64 = 0.9;
 
-/// Random numbers without security: xorshift.
+/// A non-cryptographic xorshift generator.
 struct Chance(u64);
 
 impl Chance {
@@ -61,7 +61,7 @@ const CLASSES: [(&str, Spoil); 9] = [
     }),
 ];
 
-/// The index of the class with extra work, and how many nanoseconds that work takes.
+/// The index of the class with an added delay, and that delay in nanoseconds.
 const WORKS: usize = 2;
 const WORK: u64 = 1_500;
 
@@ -72,7 +72,7 @@ fn now() -> u64 {
     time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
 }
 
-/// The mean, and the variance of the mean.
+/// Returns the mean and the variance of the mean, after discarding the slowest measurements.
 fn measure(times: &mut [u64]) -> (f64, f64) {
     times.sort_unstable();
     let kept = &times[..(times.len() as f64 * KEPT) as usize];

@@ -1,8 +1,8 @@
-//! The memory of this process by its addresses, as a service names it.
+//! Reads and writes this process's memory by raw address, which is how requests and responses refer to it.
 
 use std::ptr::{with_exposed_provenance, with_exposed_provenance_mut};
 
-/// The value that a program has at this address.
+/// Reads the value at this address.
 pub fn value<T: Copy>(address: u64) -> T {
     // SAFETY: the tests pass addresses of their own, where such a value is. No alignment is asked for.
     unsafe { with_exposed_provenance::<T>(address as usize).read_unaligned() }

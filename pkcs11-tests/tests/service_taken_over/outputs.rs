@@ -1,23 +1,23 @@
-//! What PKCS#11 3.2 calls an output of each function. Nothing else of a caller's memory may change.
+//! The memory that PKCS#11 3.2 defines as output for each function. No other memory of the caller may change.
 
 use super::memory::{read, value};
 use cryptoki_sys::*;
 use std::mem::offset_of;
 
-/// Room that a function fills, and says how far.
+/// An output buffer that a function fills, and whose used length it may report.
 #[derive(Clone, Copy, Debug)]
 pub struct Room {
     pub start: u64,
-    /// How many items there is room for, and the size of one. 0: they may stay as they are.
+    /// The capacity in items, and the size of one item. A size of 0 means that the items need not be written.
     pub count: u64,
     pub size: u64,
-    /// Where the function writes how many there are. `None`: it fills all.
+    /// The address to which the function writes the item count. `None` if it fills the whole buffer.
     pub length: Option<u64>,
-    /// The return values with which programs read what is there.
+    /// The return codes after which applications read the buffer.
     pub codes: &'static [CK_RV],
 }
 
-/// Where a call writes.
+/// The memory regions that a call may write.
 #[derive(Debug, Default)]
 pub struct Outputs {
     places: Vec<(u64, u64)>,
@@ -25,7 +25,7 @@ pub struct Outputs {
 }
 
 const WORD: u64 = 8;
-/// C_GetAttributeValue returns the other attributes with these, too (§5.7.5).
+/// `C_GetAttributeValue` returns the remaining attributes with all of these codes (§5.7.5).
 const ATTRIBUTES: &[CK_RV] =
     &[CKR_OK, CKR_ATTRIBUTE_SENSITIVE, CKR_ATTRIBUTE_TYPE_INVALID, CKR_BUFFER_TOO_SMALL];
 
@@ -39,7 +39,7 @@ impl Outputs {
         self.places.extend((start != 0).then_some((start, length as u64)));
     }
 
-    /// As [`Outputs::value`], for one that every good call writes.
+    /// Like [`Outputs::value`], for an output that every successful call writes in full.
     fn whole(&mut self, start: u64, length: usize) {
         self.room(Room { start, count: length as u64, size: 1, length: None, codes: &[CKR_OK] });
     }
@@ -51,14 +51,16 @@ impl Outputs {
         }
     }
 
-    /// Items with their number behind them, which is the room before the call.
+    /// Adds a variable-length output. The value at `length` is its capacity before the call, and the item count
+    /// afterwards.
     fn list(&mut self, start: u64, length: u64, size: u64) {
         self.value(length, 8);
         let count = if start == 0 { 0 } else { value(length) };
         self.room(Room { start, count, size, length: Some(length), codes: &[CKR_OK] });
     }
 
-    /// Those of a template in a template may stay as they are: it may have fewer than there is room for.
+    /// Adds the outputs of an attribute template. Entries of a nested template need not be written, because it may have
+    /// fewer attributes than the caller provided for.
     fn attributes(&mut self, (list, count): (u64, u64), is_inner: bool) {
         for place in 0..count {
             let entry = list + place * size_of::<CK_ATTRIBUTE>() as u64;
@@ -77,7 +79,7 @@ impl Outputs {
         }
     }
 
-    /// The nonce if the token makes it, and the tag.
+    /// Adds the outputs in a message parameter: the tag, and the nonce if the token generates it.
     fn message(&mut self, parameter: u64, length: u64) {
         if length == size_of::<CK_GCM_MESSAGE_PARAMS>() as u64 {
             let given: CK_GCM_MESSAGE_PARAMS = value(parameter);
@@ -90,7 +92,7 @@ impl Outputs {
         }
     }
 
-    /// What a key derivation returns in its mechanism's parameter.
+    /// Adds the outputs that a key derivation returns in its mechanism parameter.
     fn derived(&mut self, mechanism: &CK_MECHANISM) {
         let parameter = mechanism.pParameter as u64;
         match mechanism.mechanism {
@@ -129,8 +131,8 @@ impl Outputs {
         }
     }
 
-    /// The nonce that the token makes for a key that leaves. With the option `token_ivs` it also makes an IV for AES-GCM, in
-    /// the place of 12 zeros.
+    /// Adds the nonce that the token generates when it wraps a key. With the option `token_ivs`, it also generates an
+    /// AES-GCM IV to replace one of 12 zero bytes.
     fn made(&mut self, mechanism: &CK_MECHANISM) {
         let (parameter, length) = (mechanism.pParameter as u64, mechanism.ulParameterLen as usize);
         if mechanism.mechanism == CKM_AES_GCM && length == size_of::<CK_GCM_WRAP_PARAMS>() {

@@ -1,5 +1,5 @@
-//! Calls whose structures have pointers: parameters of every mechanism, and templates in templates. What they point to lives
-//! as long as the process.
+//! Builds calls whose arguments contain pointers: the parameters of every mechanism, and nested templates. The memory
+//! that they point to is leaked, so it lives as long as the process.
 
 use cryptoki_sys::*;
 use pkcs11_tests::derivation::kept;
@@ -16,7 +16,8 @@ fn place<T: Clone + 'static>(items: &[T]) -> u64 {
     kept(items) as u64
 }
 
-/// An IV that the token may make, and wrapping keys and messages with a nonce of either's.
+/// Returns AES-GCM and AES-CCM mechanisms: for key wrapping with a nonce from the caller or from the token, and with a
+/// blank IV that the token may fill in.
 fn nonces() -> Vec<CK_MECHANISM> {
     let (aad, length) = (kept(AAD), AAD.len() as CK_ULONG);
     let mut all = Vec::new();
@@ -81,7 +82,7 @@ fn attribute<T: Clone + 'static>(kind: CK_ATTRIBUTE_TYPE, value: &[T]) -> CK_ATT
     CK_ATTRIBUTE { type_: kind, pValue: kept(value).cast(), ulValueLen: size_of_val(value) as CK_ULONG }
 }
 
-/// Messages, whose parameters belong to no mechanism.
+/// Returns message-based calls, whose per-message parameters are not part of a `CK_MECHANISM`.
 fn messages() -> Vec<Call> {
     let (data, out, length) = (place(&[7u8; 32]), place(&[0u8; 32]), place(&[32u64]));
     let mut all = Vec::new();
@@ -103,7 +104,8 @@ fn messages() -> Vec<Call> {
     all
 }
 
-/// Calls with each of these mechanisms, by what it can do, and more.
+/// Returns a call for each capability of each mechanism that has a parameter, plus calls with message parameters and
+/// nested templates.
 pub fn calls(known: &BTreeMap<CK_MECHANISM_TYPE, CK_FLAGS>) -> Vec<Call> {
     let usual = known.keys().map(|kind| of_any(*kind)).filter(|one| !one.pParameter.is_null());
     let (data, length, handle) = (place(&[7u8; 64]), place(&[64u64]), place(&[7u64]));

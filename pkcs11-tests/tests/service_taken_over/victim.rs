@@ -1,5 +1,5 @@
-//! A program whose service somebody took over. It has a copy of the library to itself, and repeats calls of another program,
-//! with that program's memory.
+//! A client connected to a malicious mock service. It has its own copy of the module, and replays another client's
+//! calls with that client's memory.
 
 use super::memory::{read, write};
 use super::outputs::{self, Outputs, Room};
@@ -10,7 +10,7 @@ use pkcs11_tests::{Module, RW, call, module_path};
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 
-/// What the service answers to the next calls, and the last call that it answered so.
+/// The mock's scripted responses to the next calls, and the last request that received one.
 #[derive(Default)]
 struct Script {
     answers: VecDeque<Vec<u8>>,
@@ -20,12 +20,12 @@ struct Script {
 pub struct Victim {
     module: Module,
     script: Arc<Mutex<Script>>,
-    /// Memory that no call names.
+    /// Canary memory that no call refers to.
     other: Box<[u8; 32]>,
     _folder: tempfile::TempDir,
 }
 
-/// Functions that begin with a slot, and not with a session.
+/// Functions whose first argument is a slot ID, not a session.
 const OF_SLOTS: [&str; 4] = ["C_GetTokenInfo", "C_GetMechanismList", "C_GetMechanismInfo", "C_InitToken"];
 
 impl Victim {
@@ -43,7 +43,7 @@ impl Victim {
                 return message.iter().map(|byte| byte | 0x81).collect();
             }
             let (call, mut script) = (Call::read(message), shared.lock().expect("a script"));
-            // The library's own requests: for a session, and to keep a login.
+            // The library's internal requests: opening a session, and making a login resumable.
             let own = match &*call.name {
                 "C_OpenSession" => Some(call.words[4]),
                 name if !name.starts_with("C_") => Some(0),
@@ -62,8 +62,8 @@ impl Victim {
         Victim { module, script, other: Box::new([7; 32]), _folder: folder }
     }
 
-    /// Signs twice, so that the second C_SignInit reaches the service together with C_Sign. The answer to the first of the two
-    /// writes a signature. Returns what C_Sign returned, and the signature.
+    /// Signs twice, so that the second `C_SignInit` is pipelined with `C_Sign`. The response to that `C_SignInit` tries
+    /// to write a signature. Returns the code of `C_Sign`, and the signature buffer.
     pub fn sign_twice(&self) -> (CK_RV, [u8; 4]) {
         let (mut by, mut signature, mut length) = (mechanism(CKM_SHA256_HMAC), [7; 4], 4);
         let place = signature.as_mut_ptr();
@@ -82,27 +82,27 @@ impl Victim {
         (code, signature)
     }
 
-    /// The return value of a call that the service answers so.
+    /// Makes a call to which the mock sends the given response, and returns the call's return code.
     fn call(&self, name: &str, words: &[u64], answer: Vec<u8>) -> CK_RV {
         type Function = unsafe extern "C" fn(u64, u64, u64, u64, u64, u64, u64, u64, u64, u64) -> CK_RV;
         let mut all = [0; 10];
         all[..words.len()].copy_from_slice(words);
-        // Otherwise the library would restore the objects of earlier calls, and take the answer for that.
+        // Otherwise the library would restore the objects of earlier calls, and consume the scripted response for that.
         self.script.lock().expect("a script").answers.clear();
         assert_eq!(call!(self.module, C_CloseAllSessions, 0), CKR_OK);
         all[0] = if OF_SLOTS.contains(&name) { 0 } else { self.module.session(RW).expect("a session") };
         self.script.lock().expect("a script").answers = [answer].into();
         let [a, b, c, d, e, f, g, h, i, j] = all;
-        // SAFETY: the arguments of a call that another program makes now. All are words, and a C function leaves those that
-        // it has no argument for.
+        // SAFETY: these are the arguments of a call that another client is making now. All are machine words, and a C
+        // function ignores extra arguments.
         unsafe {
             let function = self.module.library.get::<Function>(name.as_bytes()).expect("a function");
             function(a, b, c, d, e, f, g, h, i, j)
         }
     }
 
-    /// Lets the service answer a call in every way in which it could reach memory that is none of its business. Returns
-    /// what it reached.
+    /// Replays a call with every forged response that could write outside its outputs. Returns a description of each
+    /// violation.
     pub fn repeat(&self, name: &str, words: &[u64]) -> Vec<String> {
         self.call(name, words, answer(CKR_FUNCTION_FAILED, &[]));
         let asked = self.script.lock().expect("a script").asked.take();
@@ -139,7 +139,7 @@ impl Victim {
         found
     }
 
-    /// The service says that there is more than there is room for, or than it wrote.
+    /// Checks responses that report more items than the buffer holds, or more than they wrote.
     fn forged_lengths(&self, name: &str, words: &[u64], rooms: &[Room]) -> Vec<String> {
         let items = |room: &Room| (room.start, vec![0xaa; (room.count * room.size) as usize]);
         let length =

@@ -1,9 +1,9 @@
-//! What a library and a service said to each other, as a file: a line `>` for each message of the library, and a line `<` for
-//! its answer.
+//! The file format of a recorded conversation between a client library and a service: a `>` line for each request, and
+//! a `<` line for its response.
 
 use pkcs11_tests::native::{Call, GREETING, Reader, results};
 
-/// A message and its answer, without their lengths. The first pair are the greetings.
+/// A request and its response, without their length prefixes. The first exchange is the greetings.
 pub type Pair = (Vec<u8>, Vec<u8>);
 
 pub fn text(pairs: &[Pair]) -> String {
@@ -24,7 +24,8 @@ pub fn parse(text: &str) -> Vec<Pair> {
     side("> ").zip(side("< ")).collect()
 }
 
-/// Which argument of a function is an object's handle, and which one leads to the handles that it returns.
+/// Returns the index of a function's argument that is an object handle, and of the one that points to the handles it
+/// returns.
 fn handles(name: &str) -> (Option<usize>, Option<usize>) {
     match name {
         "C_SignInit" | "C_VerifyInit" | "C_EncryptInit" | "C_DecryptInit" => (Some(2), None),
@@ -32,13 +33,13 @@ fn handles(name: &str) -> (Option<usize>, Option<usize>) {
         "C_OpenSession" => (None, Some(4)),
         "C_CreateObject" => (None, Some(3)),
         "C_GenerateKey" => (None, Some(4)),
-        // Its result is random, too.
+        // Random bytes differ between runs, as handles do.
         "C_FindObjects" | "C_GenerateRandom" => (None, Some(1)),
         _ => (None, None),
     }
 }
 
-/// The handles that another service gave in place of those in a file.
+/// Maps the handles in a recording to those that the live service returned.
 #[derive(Default)]
 pub struct Handles(Vec<(bool, u64, u64)>);
 
@@ -48,7 +49,7 @@ impl Handles {
         found.map_or(old, |known| known.2)
     }
 
-    /// The message with the handles of now.
+    /// Returns the request with its recorded handles replaced by the live ones.
     pub fn translate(&self, message: &[u8]) -> Vec<u8> {
         let (call, mut message) = (Call::read(message), message.to_vec());
         let has_session = !matches!(&call.name[..], "C_InitToken" | "C_OpenSession");
@@ -63,7 +64,7 @@ impl Handles {
         message
     }
 
-    /// Compares the answers to a message: they are equal but for handles, which are noted.
+    /// Asserts that the recorded and the live response are equal except for handles, and adds those to the map.
     pub fn compare(&mut self, message: &[u8], old: &[u8], new: &[u8]) {
         let call = Call::read(message);
         let ((old_code, old), (code, new)) = (results(old), results(new));

@@ -1,11 +1,11 @@
-//! A program that uses much of a token. All that it passes to the library lies at the same addresses in each process, so that
-//! two conversations can be compared.
+//! A client that exercises many functions of a token. Everything that it passes to the library is at the same addresses
+//! in each process, so that two conversations can be compared.
 
 use cryptoki_sys::*;
 use pkcs11_tests::{Module, PIN, RW, SO_PIN, call, check};
 use std::ptr::null_mut;
 
-/// Where no system puts anything by itself.
+/// A fixed address that the OS does not use for mappings by itself.
 const START: usize = 0x20_0000_0000;
 const LENGTH: usize = 1 << 16;
 
@@ -23,7 +23,7 @@ impl Memory {
         Memory { used: 0 }
     }
 
-    /// Copies these values to a place of their own. It is never used again.
+    /// Copies the values into a fresh part of the mapping, which is never reused.
     fn put<T: Copy>(&mut self, values: &[T]) -> &'static mut [T] {
         let start = START + self.used;
         self.used = (self.used + size_of_val(values)).next_multiple_of(16);
@@ -36,7 +36,7 @@ impl Memory {
         place
     }
 
-    /// Room for a number.
+    /// Allocates a `CK_ULONG` with this value.
     fn number(&mut self, number: CK_ULONG) -> &'static mut CK_ULONG {
         &mut self.put(&[number])[0]
     }
@@ -69,14 +69,14 @@ const HMAC: [u8; 32] = [
     0x1d, 0xc2, 0x00, 0xc9, 0x83, 0x3d, 0xa7, 0x26, 0xe9, 0x37, 0x6c, 0x2e, 0x32, 0xcf, 0xf7,
 ];
 
-/// C_OpenSession's return value.
+/// Initialises the module, and returns the code of `C_OpenSession`.
 pub fn open(module: &Module) -> CK_RV {
     check(call!(module, C_Initialize, null_mut())).expect("C_Initialize");
     let mut session = 0;
     call!(module, C_OpenSession, 0, RW, null_mut(), None, &mut session)
 }
 
-/// Everything from a new token on. Panics where an outcome is not the expected one.
+/// Runs the whole scenario, starting with `C_InitToken`. Panics on any unexpected result.
 pub fn all(module: &Module) -> String {
     let memory = &mut Memory::new();
     check(call!(module, C_Initialize, null_mut())).expect("C_Initialize");
@@ -113,7 +113,7 @@ fn logged_in(module: &Module, memory: &mut Memory) -> CK_SESSION_HANDLE {
     session
 }
 
-/// A secret key of a known value.
+/// Imports a secret key with a known value.
 fn secret(
     module: &Module,
     memory: &mut Memory,
@@ -175,7 +175,7 @@ fn signatures(module: &Module, memory: &mut Memory, session: CK_SESSION_HANDLE) 
         CKR_OPERATION_NOT_INITIALIZED
     );
     assert_eq!(call!(module, C_SignInit, session, mechanism, 0x7777), CKR_KEY_HANDLE_INVALID);
-    // The second beginning is the same as the first, so the library puts it off.
+    // The second `C_SignInit` is the same as the first, so the library defers it.
     for _ in 0..2 {
         mac.fill(0);
         *length = 0;
