@@ -1,5 +1,5 @@
-//! Every attribute that the standard gives a class can be read alone, for every class and key type. Defaults are the
-//! standard's, and secret values are refused.
+//! Checks that every attribute that PKCS#11 defines for a class can be read individually, for every class and key type.
+//! Defaults follow the standard, and secret values cannot be read.
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{Attribute, P256, bytes, no, number, yes};
@@ -90,7 +90,7 @@ const CERTIFICATE: &[CK_ATTRIBUTE_TYPE] = &[
     CKA_NAME_HASH_ALGORITHM,
 ];
 
-/// Reads each attribute alone. The open ones can be read, and the hidden ones are refused as sensitive.
+/// Reads each attribute individually. Those in `open` must be readable, and those in `hidden` must fail as sensitive.
 fn answers(
     what: &str,
     object: CK_OBJECT_HANDLE,
@@ -121,8 +121,8 @@ fn answers(
     assert_eq!(found, Ok(vec![object]), "{what} by CKA_UNIQUE_ID");
 }
 
-/// A kind of key pair: its name, the mechanism and the attribute that make it, its own attributes, and the secret
-/// ones.
+/// A kind of key pair: its name, the mechanism and attribute that generate it, its type-specific attributes, and its
+/// secret attributes.
 type Kind<'a> = (&'a str, CK_MECHANISM_TYPE, Attribute, &'a [CK_ATTRIBUTE_TYPE], &'a [CK_ATTRIBUTE_TYPE]);
 
 #[test]

@@ -1,5 +1,5 @@
-//! The audit log as an organisation uses it: calls through the `.so`, the `strongroom` command, and an outsider who has
-//! only an export, the public key and openssl.
+//! End-to-end tests of the audit log: calls through the `.so`, the `strongroom` command, and an external auditor who
+//! has only an export, the public key and openssl.
 
 #[path = "audit/hashes.rs"]
 mod hashes;
@@ -54,7 +54,7 @@ fn events(entries: &[Value]) -> Vec<&str> {
     entries.iter().map(|entry| entry["event"].as_str().expect("event")).collect()
 }
 
-/// The entries that this process caused while `work` ran.
+/// Returns the audit entries that this process caused while `f` ran.
 fn recorded(fixture: &Fixture, work: impl FnOnce()) -> Vec<Value> {
     let before = entries(fixture, &[]).len();
     work();
@@ -239,7 +239,8 @@ fn logins_through_the_module() {
         format!("{} {}", entry["event"].as_str().expect("event"), person["name"].as_str().expect("name"))
     };
     let told: Vec<_> = told.iter().map(about).collect();
-    // The officer's login is only counted as a repeated one: they had logged in before, when the token was made.
+    // The officer's login is recorded only as a repeat, because the officer already logged in when the token was
+    // created.
     assert_eq!(told[..2], ["logout user", "login-failed mallory"]);
     assert_eq!(told[2..4], ["logins-repeated so", "password-reset so"], "{told:?}");
     assert!(told[4..].contains(&"login user".to_owned()), "{told:?}");
@@ -345,8 +346,8 @@ fn the_tokens_log_must_go_on_from_what_was_exported() {
     said(fixture, &["export", "--output", &export]);
     aes(fixture, &[]);
     said(fixture, &["verify", "--against", &export]);
-    // An older copy of the token, which got other new entries: its log is whole and signed, but not the one that was
-    // exported.
+    // A copy of the token that then receives different entries. Its log is complete and signed, but diverges from the
+    // exported one.
     for name in ["config.toml", "token.db", "token.db-wal", "token.seal"] {
         std::fs::copy(fixture.folder().join(name), folder.path().join(name)).expect("copy");
     }
@@ -377,7 +378,7 @@ fn reading_needs_an_officer() {
         let user = [words, &["--officer", "user"]].concat();
         let ran = audit(fixture, &user);
         assert!(!ran.status.success() && ran.stdout.is_empty(), "{user:?}: {}", text(&ran.stdout));
-        // A right password ends the officer's count of wrong ones, which would lock them soon.
+        // A successful login resets the officer's failure count, which would otherwise soon lock the account.
         said(fixture, &["list", "--last", "1"]);
     }
     let session = fixture.module.session(RW).expect("session");

@@ -1,5 +1,6 @@
-//! Keys wrapped with associated data (PKCS#11 3.2). Nonce and tag are in the parameter, the token makes the nonce, and
-//! every rule of C_WrapKey and C_UnwrapKey holds.
+//! Tests of C_WrapKeyAuthenticated and C_UnwrapKeyAuthenticated (PKCS#11 3.2), which wrap keys with associated data.
+//! The nonce and tag are in the parameter, the token generates the nonce, and all rules of C_WrapKey and C_UnwrapKey
+//! apply.
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{Attribute, bytes, nested, no, number, template, yes};
@@ -68,7 +69,7 @@ impl Run {
         Run { module, session, wrapping: wrapping(module, session, &[]) }
     }
 
-    /// Wraps into a buffer of exactly `room` bytes (`None`: a NULL buffer). Also returns the length that the call
+    /// Wraps into a buffer of exactly `capacity` bytes (`None` passes NULL). Also returns the length that the call
     /// reports.
     fn wrap_into(
         &self,
@@ -181,7 +182,7 @@ fn keys_go_and_come_back() {
     }
 }
 
-/// C_UnwrapKey reads the same bytes if the tag follows them.
+/// C_UnwrapKey accepts the same ciphertext with the tag appended.
 #[test]
 fn the_other_functions_read_it() {
     let run = Run::new();
@@ -241,8 +242,8 @@ fn forgeries_are_refused() {
     }
 }
 
-/// Two keys wrapped under one nonce reveal each other. So nonces of the caller's are refused as in C_WrapKey, and the
-/// token's never repeat.
+/// Two keys wrapped with the same nonce reveal each other. So caller-supplied nonces are rejected, as in C_WrapKey, and
+/// the token's nonces never repeat.
 #[test]
 fn nonces_are_the_tokens() {
     let run = Run::new();
@@ -295,7 +296,7 @@ fn the_rules_of_wrapping_hold() {
     let weak = [number(CKA_VALUE_LEN, 16), yes(CKA_WRAP)];
     let weak = module.generate(session, CKM_AES_KEY_GEN, &weak).expect("a weaker key");
     assert_eq!(wrap(weak, free), Err(CKR_WRAPPING_KEY_SIZE_RANGE));
-    // A key that leaves must fit CKA_WRAP_TEMPLATE, and one that comes in gets CKA_UNWRAP_TEMPLATE.
+    // A wrapped key must match CKA_WRAP_TEMPLATE, and an unwrapped key gets CKA_UNWRAP_TEMPLATE.
     let only = [bytes(CKA_LABEL, b"may leave")];
     let inner = template(&only);
     let narrow = [CKA_WRAP_TEMPLATE, CKA_UNWRAP_TEMPLATE].map(|kind| nested(kind, &inner));
@@ -323,7 +324,7 @@ fn wrong_arguments() {
         call!(module, C_WrapKeyAuthenticated, session, with, by, target, aad, size, place, length)
     };
     assert_eq!(wrap(null_mut(), null_mut(), 0, &mut length), CKR_ARGUMENTS_BAD);
-    // The parameter of C_WrapKey, none at all, and a mechanism that has no such thing.
+    // Rejected: C_WrapKey's parameter type, a missing parameter, and mechanisms without associated data.
     assert_eq!(wrap(&mut mechanism(CKM_AES_GCM), null_mut(), 0, &mut length), CKR_MECHANISM_PARAM_INVALID);
     let mut none = CK_MECHANISM { mechanism: CKM_AES_GCM, pParameter: null_mut(), ulParameterLen: 0 };
     assert_eq!(wrap(&mut none, null_mut(), 0, &mut length), CKR_MECHANISM_PARAM_INVALID);

@@ -1,5 +1,5 @@
-//! Recovery after a disaster: keys are made through the `.so` and backed up, the host is lost, and another host gets
-//! everything back. Also the messages about wrong secrets, damaged files and older backups.
+//! Disaster recovery tests: keys are generated through the `.so` and backed up, the host is lost, and another host
+//! restores everything. Also checks the error messages for wrong secrets, damaged files and outdated backups.
 
 #[path = "backup/later_changes.rs"]
 mod later_changes;
@@ -47,11 +47,11 @@ fn refused(config: &Path, words: &[&str], why: &str) {
     assert!(said.contains(why) && said.contains("What to do: "), "{words:?}: {said}");
 }
 
-/// A token with a user and bob, and a recovery key; the module is finalised.
+/// A token with the default user and bob, and a recovery key.
 struct Site {
     module: Module,
     folder: tempfile::TempDir,
-    /// Where the recovery key is.
+    /// The directory that holds the recovery key.
     safe: tempfile::TempDir,
     config: PathBuf,
     public: String,
@@ -144,7 +144,7 @@ fn the_host_is_gone_and_everything_is_back() {
     let file = site.back_up("a.strongroom-backup");
     site.finalize();
 
-    // Another host: the file and the recovery key are all there is.
+    // On another host, which has only the backup file and the recovery key.
     let (folder, config) = cheap_config();
     let recovery = site.recovery();
     let moved = folder.path().join("carried.strongroom-backup");
@@ -212,7 +212,7 @@ fn a_program_that_runs_sees_what_was_restored_under_it() {
     let words = text(&restore(&[]));
     assert!(words.contains("newer than this backup") && words.contains("--force"), "{words}");
     assert_eq!((count("old"), count("new")), (0, 1));
-    // One object, into the token as it is.
+    // Restore a single object into the existing token.
     let ran = restore(&["--only-key", &id]);
     assert!(ran.status.success(), "{}", text(&ran));
     assert_eq!((count("old"), count("new")), (1, 1));
@@ -220,7 +220,7 @@ fn a_program_that_runs_sees_what_was_restored_under_it() {
         module.attribute(session, the(module, session, "old", CKO_DATA), CKA_VALUE),
         Ok(b"text".to_vec())
     );
-    // All of it.
+    // Restore the whole token.
     let ran = restore(&["--force"]);
     assert!(ran.status.success(), "{}", text(&ran));
     assert_eq!((count("old"), count("new")), (1, 0));

@@ -1,7 +1,8 @@
-//! kill -9 and a full disk at every single step that making and restoring a backup take on the disk. Every file with a
-//! backup's name is complete, the token is as before or as after, and the command can be run again.
+//! Injects SIGKILL, a torn write or a full disk at each file operation of a backup and of a restore. Afterwards every
+//! file named like a backup is complete, the token is in its old or its new state, and the command can be rerun.
 //!
-//! The command runs under `c/steps.c`, which counts the steps and strikes at the chosen one.
+//! The command runs under `c/steps.c`, which counts the file operations (steps) and injects the fault at the chosen
+//! one.
 
 use pkcs11_tests::tool_path;
 use std::os::unix::process::ExitStatusExt;
@@ -11,7 +12,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 const CONFIG: &str = "[[slot]]\npath = \"token.db\"\n[slot.kdf]\nmemory_kib = 8192\npasses = 1\n";
 
-/// Folders to start from, and the preloaded library.
+/// The template directories, and the preloaded fault injection library.
 struct Place {
     folder: tempfile::TempDir,
     preloaded: PathBuf,
@@ -44,7 +45,8 @@ fn copy_folder(from: &Path, to: &Path) {
 }
 
 impl Place {
-    /// `token`: a token with alice, a backup of that, and bob, who was added later. `nothing`: the backup only.
+    /// Creates two templates. `token` has a token with alice, a backup of it, and bob, who was added later. `nothing`
+    /// has only the backup.
     fn new() -> Place {
         let folder = tempfile::tempdir().expect("temporary folder");
         let preloaded = pkcs11_tests::steps::build(folder.path());
@@ -69,7 +71,7 @@ impl Place {
     }
 }
 
-/// A command to interrupt, the folder that it starts from, and the check that must hold afterwards.
+/// A command to interrupt, its template directory, and the check that must hold afterwards.
 struct Work {
     base: &'static str,
     words: fn(&Path) -> Vec<String>,
@@ -86,11 +88,11 @@ fn users(folder: &Path) -> Vec<String> {
         serde_json::from_str(&must(folder, &["user", "list", "--json"])).expect("JSON");
     let users = json["data"]["users"].as_array().expect("users");
     let names = users.iter().map(|user| user["username"].as_str().expect("name").to_owned());
-    // The host's own identity stays with its file.
+    // Ignore the host's identity, which stays with the token file.
     names.filter(|name| name != "appliance").collect()
 }
 
-/// Every file with a backup's name opens. Nothing else is left but the draft of a killed process.
+/// Checks that every file named like a backup verifies, and that only a killed process leaves a temporary file behind.
 fn look_at_backups(folder: &Path, what: &str) -> bool {
     must(folder, &["verify"]);
     assert_eq!(users(folder), ["alice", "bob", "so"], "{what}");
@@ -167,7 +169,8 @@ fn strike(place: &Place, work: &Work, mode: &str, step: usize, kind: &str) -> bo
     } else {
         assert_eq!(output.status.signal(), Some(libc::SIGKILL), "{what}: {}", text(&output));
     }
-    // Runs the command again, undisturbed. Names of backups differ only by the second, so the folder is removed first.
+    // Rerun the command without faults. Backup names have a resolution of one second, so remove the output directory
+    // first.
     if !done {
         let list = (work.words)(path);
         let _ = std::fs::remove_dir_all(path.join("new"));

@@ -1,4 +1,4 @@
-//! A backup blocks nobody: one is halted in the middle of its work, and everything else continues.
+//! Checks that a backup does not block other operations, by freezing one halfway and using the token meanwhile.
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{P256, bytes, number, sign, yes};
@@ -9,8 +9,8 @@ use std::process::{Child, Command, Output, Stdio};
 /// Enough objects that a backup can be halted before its end.
 const OBJECTS: usize = 600;
 const LENGTH: usize = 100_000;
-/// How often each operation is done while the backup stands still. One that waited for the backup would fail after ten
-/// seconds.
+/// How often each operation runs while the backup is frozen. An operation that waited for the backup would fail after
+/// ten seconds.
 const OPERATIONS: usize = 20;
 
 fn note(label: &str, length: usize) -> Vec<pkcs11_tests::keys::Attribute> {
@@ -32,7 +32,7 @@ fn backup(fixture: &Fixture, arguments: &[&str]) -> Command {
 }
 
 fn signal(process: &Child, signal: i32) {
-    // SAFETY: a child of this process that nobody has waited for.
+    // SAFETY: the target is our own child, which has not been reaped.
     assert_eq!(unsafe { libc::kill(process.id() as i32, signal) }, 0);
 }
 
@@ -76,7 +76,7 @@ fn nobody_waits_for_a_backup() {
     }
     signal(&running, libc::SIGCONT);
     succeeded(&running.wait_with_output().expect("strongroom"));
-    // Data that was deleted while the backup read the file does not stay in SQLite's log.
+    // Data that was deleted while the backup read the file does not stay in SQLite's WAL.
     let log = std::fs::metadata(fixture.folder().join("token.db-wal")).map_or(0, |file| file.len());
     assert!(log < 16 << 20, "the log has {log} bytes");
     succeeded(&backup(fixture, &["verify", "halted.strongroom-backup"]).output().expect("strongroom"));

@@ -1,5 +1,5 @@
-//! Every function of the table with NULL, garbage and odd pointers, in every state. Nothing crashes, nothing returns
-//! CKR_GENERAL_ERROR (which would be a stopped panic), and the session can be used afterwards.
+//! Calls every PKCS#11 function with NULL, garbage and misaligned pointers, in every state. Nothing may crash or return
+//! CKR_GENERAL_ERROR (a caught panic), and the session must stay usable.
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{Pair, number, yes};
@@ -8,14 +8,14 @@ use pkcs11_tests::{Module, PIN, RW, call, cheap_config};
 use std::os::raw::c_void;
 use std::ptr::null_mut;
 
-/// What a sweep passes for each kind of argument; the first number is always the session.
+/// Generates the arguments for a sweep over all functions. The first integer argument is always the session handle.
 struct Filler {
     session: CK_ULONG,
     first: bool,
     number: CK_ULONG,
-    /// What the memory behind pointers holds; `None` passes NULL.
+    /// The byte that fills the memory behind pointers. `None` passes NULL.
     byte: Option<u8>,
-    /// How far pointers are from being aligned.
+    /// The misalignment of pointers, in bytes.
     offset: usize,
     regions: Vec<Vec<u64>>,
 }
@@ -78,8 +78,8 @@ macro_rules! arity {
     ($($type:ident)*) => {
         impl<$($type: Argument),*> Function for unsafe extern "C" fn($($type),*) -> CK_RV {
             fn run(self, filler: &mut Filler) -> CK_RV {
-                // SAFETY: pointers are NULL or point to 8 KiB that are the call's own; the numbers
-                // promise no more than that, or so much that a module must refuse them.
+                // SAFETY: pointers are NULL or point to 8 KiB that only this call uses. The lengths are either within
+                // that, or so large that a module must reject them.
                 unsafe { self($($type::made(filler)),*) }
             }
         }
@@ -142,7 +142,7 @@ fn not_before_initialize(module: &Module) {
 /// A session of the logged-in user, with an operation of each kind and a search running in it.
 struct Busy<'a> {
     module: &'a Module,
-    /// Holds the keys and, while others come and go, the login.
+    /// The session that owns the keys, and keeps the login alive while others are closed.
     keeper: CK_SESSION_HANDLE,
     key: CK_OBJECT_HANDLE,
     rsa: Pair,
@@ -224,8 +224,8 @@ impl<'a> Busy<'a> {
 fn sweep(busy: &mut Busy<'_>, filler: &mut Filler, session: Option<CK_ULONG>) -> Vec<(&'static str, CK_RV)> {
     let mut codes = Vec::new();
     for (name, run) in &ENTRIES {
-        // C_Finalize(NULL) is right and would end the sweep; C_Initialize reads a string that its
-        // arguments point to, so garbage there is beyond what a module can check.
+        // C_Finalize(NULL) is valid and would end the sweep. C_Initialize follows a string pointer in its arguments,
+        // which a module cannot validate.
         let beyond = match *name {
             "C_Finalize" => filler.byte.is_none(),
             "C_Initialize" => filler.byte.is_some_and(|byte| byte != 0),
@@ -244,7 +244,7 @@ fn sweep(busy: &mut Busy<'_>, filler: &mut Filler, session: Option<CK_ULONG>) ->
     codes
 }
 
-/// Checks that exactly the named functions return CKR_OK, and all others one of the refusals.
+/// Checks that exactly the functions in `fine` return CKR_OK, and that all others return one of the expected errors.
 fn only(codes: &[(&str, CK_RV)], fine: &[&str], refusals: &[CK_RV]) {
     for (name, code) in codes {
         let expected = if fine.contains(name) { *code == CKR_OK } else { refusals.contains(code) };
@@ -301,7 +301,7 @@ fn every_function_with_null_and_garbage() {
     ];
     only(&sweep(&mut busy, &mut Filler::new(7777, None, 0), None), &fine, &refusals);
     only(&sweep(&mut busy, &mut Filler::new(7777, None, 0), Some(0xdead)), &[], &refusals);
-    // Meaningless memory: structures of zeros and of ones, true and absurd lengths, odd pointers.
+    // Garbage input: memory filled with zeros or ones, valid and absurd lengths, misaligned pointers.
     let zeros = sweep(&mut busy, &mut Filler::new(3, Some(0), 0), None);
     assert_eq!(zeros, sweep(&mut busy, &mut Filler::new(3, Some(0), 1), None), "alignment changes nothing");
     for (number, byte, offset) in [(3, 0xff, 0), (3, 1, 5), (1, 1, 1), (300, 0x30, 2), (CK_ULONG::MAX, 0, 0)]

@@ -1,5 +1,5 @@
-//! The caller's memory: results that overlap their input, buffers too small in the middle of an
-//! operation, lengths that hold rubbish, nested templates, parameters in all their forms.
+//! Tests how the module handles caller memory: output that overlaps its input, short buffers in the middle of an
+//! operation, uninitialised lengths, nested templates, and all forms of mechanism parameters.
 
 use cryptoki_sys::*;
 use pkcs11_tests::cloudhsm::CLOUDHSM_AES_GCM;
@@ -43,7 +43,7 @@ impl Run {
 
     /// The functions for one direction: (one-shot, update).
     fn steps(&self, encrypt: bool) -> (Step, Step) {
-        // SAFETY: the module's table, which is full.
+        // SAFETY: the table is the module's, and has all entries.
         unsafe {
             let list = &*self.at.module.list;
             let pair = if encrypt {
@@ -64,19 +64,19 @@ impl Run {
         })
     }
 
-    /// The result in a buffer of its own.
+    /// Encrypts or decrypts into a separate buffer.
     fn apart(&self, encrypt: bool, kind: CK_MECHANISM_TYPE, input: &[u8]) -> Vec<u8> {
         self.start(encrypt, kind).expect("init");
         let (mut out, mut length) = (vec![0; input.len() + 64], input.len() as CK_ULONG + 64);
         let (data, size) = (input.as_ptr().cast_mut(), input.len() as CK_ULONG);
-        // SAFETY: the lengths are true.
+        // SAFETY: the lengths match the buffers.
         check(unsafe { self.steps(encrypt).0(self.session, data, size, out.as_mut_ptr(), &mut length) })
             .unwrap_or_else(|e| panic!("{kind:#x}: {e:#x}"));
         out.truncate(length as usize);
         out
     }
 
-    /// The result over its own input: the input begins at `from`, the result at `to`.
+    /// Encrypts or decrypts within one buffer: the input starts at `from`, and the output at `to`.
     fn over(&self, encrypt: bool, kind: CK_MECHANISM_TYPE, input: &[u8], from: usize, to: usize) -> Vec<u8> {
         self.start(encrypt, kind).expect("init");
         let mut memory = vec![0; input.len() + 128];
@@ -84,14 +84,14 @@ impl Run {
         let (base, mut length) = (memory.as_mut_ptr(), input.len() as CK_ULONG + 64);
         let (data, out) = (base.wrapping_add(from), base.wrapping_add(to));
         let size = input.len() as CK_ULONG;
-        // SAFETY: both lie in `memory`.
+        // SAFETY: both ranges are inside `memory`.
         check(unsafe { self.steps(encrypt).0(self.session, data, size, out, &mut length) })
             .unwrap_or_else(|e| panic!("{kind:#x} {from} {to}: {e:#x}"));
         memory[to..to + length as usize].to_vec()
     }
 
-    /// The result in parts, each written over its own input. Before that, each part's length is queried with rubbish
-    /// in the length, and a buffer that is too small is tried.
+    /// Encrypts or decrypts in parts, each in place. Before each part, it queries the length with a garbage initial
+    /// value, and tries a buffer that is too small.
     fn parts_over(&self, encrypt: bool, kind: CK_MECHANISM_TYPE, input: &[u8]) -> Vec<u8> {
         self.start(encrypt, kind).expect("init");
         let (update, mut all) = (self.steps(encrypt).1, Vec::new());
@@ -100,11 +100,11 @@ impl Run {
             memory.resize(part.len() + 64, 0);
             let (base, size) = (memory.as_mut_ptr(), part.len() as CK_ULONG);
             let mut needed = RUBBISH;
-            // SAFETY: the lengths are true, and a NULL buffer has none.
+            // SAFETY: the lengths match the buffers, and a NULL buffer's length is ignored.
             let step =
                 |out, length: &mut CK_ULONG| check(unsafe { update(self.session, base, size, out, length) });
             step(null_mut(), &mut needed).expect("length query");
-            // The answer may also be 1 where no output comes yet.
+            // The query may return 1 even if there is no output yet.
             if needed > 1 {
                 let mut short = needed - 1;
                 assert_eq!(step(base, &mut short), Err(CKR_BUFFER_TOO_SMALL), "{kind:#x}");
@@ -121,7 +121,7 @@ impl Run {
         if needed > 1 {
             let mut short = 1;
             assert_eq!(self.finish(encrypt, out.as_mut_ptr(), &mut short), Err(CKR_BUFFER_TOO_SMALL));
-            // The padding may take some of what the query promised (`plaintexts.rs`).
+            // Removing the padding may leave less than the queried length (`plaintexts.rs`).
             assert!((2..=needed).contains(&short), "{kind:#x}: {short}");
         }
         let mut length = needed + 1;
@@ -300,7 +300,7 @@ fn jdk_gcm_40_byte_params() {
     assert_eq!(sealed.len(), 20);
     let mut old = Short(short.0, short.1, short.2, short.3, short.4);
     assert_eq!(seal(with(CKM_AES_GCM, &mut old)), Ok(sealed.clone()), "40 bytes");
-    // Programs often leave ulIvBits as it was.
+    // Applications often leave `ulIvBits` uninitialised.
     assert_eq!(seal(with(CKM_AES_GCM, &mut CK_GCM_PARAMS { ulIvBits: RUBBISH, ..long })), Ok(sealed));
     let bad: [CK_GCM_PARAMS; 6] = [
         CK_GCM_PARAMS { ulTagBits: 136, ..long },
@@ -334,8 +334,8 @@ fn parameters_are_read_and_checked() {
     {
         assert_eq!(encrypt(with(CKM_AES_CTR, &mut ctr(bits)), run.key), code, "{bits} counter bits");
     }
-    // NULL with a length is refused. A parameter for a mechanism that has none is ignored, because programs leave one
-    // there.
+    // NULL with a non-zero length is rejected. A parameter for a mechanism that takes none is ignored, because
+    // applications leave stale ones there.
     let null = CK_MECHANISM { mechanism: CKM_AES_CBC, pParameter: null_mut(), ulParameterLen: 16 };
     assert!(matches!(encrypt(null, run.key), CKR_MECHANISM_PARAM_INVALID | CKR_ARGUMENTS_BAD));
     assert_eq!(encrypt(with(CKM_AES_ECB, &mut [0u8; 16]), run.key), CKR_OK);

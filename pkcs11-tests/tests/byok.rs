@@ -1,5 +1,5 @@
-//! Bring your own key, with openssl on the other side: the standard recipe of OAEP and AES key wrap with padding, in
-//! both directions, and what must be refused.
+//! Bring-your-own-key (BYOK) tests against openssl: RSA-OAEP with padded AES key wrap in both directions, and the
+//! inputs that must be rejected.
 
 mod vault;
 
@@ -15,7 +15,7 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// A transport key, and its public half in `transport.pem`.
+/// Creates a transport key, and exports its public key to `transport.pem`.
 fn transport(vault: &Vault, label: &str) {
     vault.said(&["key", "transport", "create", "--label", label]);
     // The command refuses to overwrite a file.
@@ -23,7 +23,7 @@ fn transport(vault: &Vault, label: &str) {
     vault.said(&["key", "transport", "export", label, "--path", "transport.pem"]);
 }
 
-/// The customer's side by openssl alone: a file wrapped for `transport.pem`.
+/// Wraps a file for `transport.pem` using only openssl, as a customer would.
 fn wrap_by_openssl(vault: &Vault, file: &str, hash: &str, bytes: usize) -> Vec<u8> {
     vault.openssl(&format!("rand -out between {bytes}"));
     let between = hex(&vault.read("between"));
@@ -126,7 +126,7 @@ fn what_the_token_wraps_openssl_opens() {
     let rsa = ["key", "wrap", "rsa-oaep", "--wrapping", "receiver", "--payload", "sealed"];
     assert!(vault.refused(1, &rsa).contains("CKR_KEY_UNEXTRACTABLE"));
     assert_eq!(vault.events("wrap").len(), 1);
-    // A key with CKA_WRAP_WITH_TRUSTED leaves under the trusted key, and only an officer can end that trust.
+    // A key with CKA_WRAP_WITH_TRUSTED can be wrapped by the trusted key, and only an officer can revoke that trust.
     vault.said(&["key", "set-attribute", "out", "--name", "wrap-with-trusted", "--value", "true"]);
     vault.said(&wrap);
     vault.refused(1, &[&trust[..], &["false", "--user", "user"]].concat());
@@ -223,14 +223,14 @@ fn what_does_not_fit_stays_out() {
     vault.write("blob", [&blob[..], &[0; 8]].concat());
     import("first", "aes");
     assert_eq!(vault.keys(), before);
-    // Past its last day.
+    // An expired transport key is rejected.
     vault.write("blob", &blob);
     vault.said(&["key", "set-attribute", "first", "--name", "start-date", "--value", "2020-01-01"]);
     vault.said(&["key", "set-attribute", "first", "--name", "end-date", "--value", "2020-01-02"]);
     let after = vault.keys();
     assert!(import("first", "aes").contains("ended on 2020-01-02"));
     assert_eq!(vault.keys(), after);
-    // A transport key does nothing else.
+    // A transport key can only unwrap.
     for words in [["sign", "sha256-rsa-pkcs"], ["decrypt", "rsa-pkcs-oaep"]] {
         let words = ["crypto", words[0], "-m", words[1], "--key-label", "second", "--data-path", "aes"];
         assert!(vault.refused(1, &words).contains("CKR_KEY_FUNCTION_NOT_PERMITTED"));

@@ -67,8 +67,7 @@ fn a_private_ca() {
     vault.refused(2, &["certificate", "request", "ca", "--subject", "NOTHING=x"]);
 }
 
-/// A key pair that asks for more than others. `kind` is `ec --curve …` or `rsa …`.
-/// A CA in the token signs requests of the token and of OpenSSL; OpenSSL verifies what comes out.
+/// A CA in the token signs requests from the token and from OpenSSL, and OpenSSL verifies the certificates.
 #[test]
 fn a_ca_answers_requests() {
     let vault = Vault::new();
@@ -93,7 +92,7 @@ fn a_ca_answers_requests() {
         assert_eq!((&shown["subject"], &shown["names"][0]), (&"CN=leaf".into(), &"www.example.org".into()));
         assert_eq!((&shown["ca"], &shown["state"]), (&false.into(), &"valid".into()));
 
-        // A CA below it, which may not make another one.
+        // An intermediate CA, which may not issue further CA certificates.
         vault.said(&["key", "create", "below"]);
         vault.write("below.csr", vault.said(&["certificate", "request", "below"]));
         vault.write("below.crt", vault.said(&["certificate", "sign", kind, "below.csr", "--ca"]));
@@ -142,7 +141,7 @@ fn keys_that_ask_for_more_sign_certificates_too() {
         assert!(shown.contains(&format!("Signature Algorithm: {signed}")), "{attribute}: {shown}");
         vault.write("own.crt", vault.said(&["certificate", "self-sign", &label]) + "\n");
         vault.openssl("verify -CAfile own.crt -check_ss_sig -x509_strict own.crt");
-        // Without --mechanism, the public half verifies what the private one signs.
+        // Without `--mechanism`, the public key verifies what the private key signs.
         let signature = vault.said(&["crypto", "sign", &label, "--data", "a text"]);
         vault.said(&["crypto", "verify", &label, "--data", "a text", "--signature", &signature]);
     }

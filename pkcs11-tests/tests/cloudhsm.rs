@@ -1,5 +1,5 @@
-//! AWS CloudHSM's own mechanisms, which have numbers of their own. Its AES-GCM gives the standard's result with the IV
-//! in front. Its key wraps and derivations give the same as the standard's.
+//! Tests of AWS CloudHSM's vendor-defined mechanisms. Its AES-GCM produces the standard output with the IV prepended.
+//! Its key wrapping and derivation produce the same output as the standard mechanisms.
 
 use cryptoki_sys::*;
 use pkcs11_tests::cloudhsm::{
@@ -35,7 +35,7 @@ fn run(
     Ok(out)
 }
 
-/// The standard's parameter, with an IV. For CloudHSM's mechanism it is a mistake.
+/// Builds the standard GCM parameter with a caller-supplied IV, which CloudHSM's mechanism rejects.
 fn gcm(kind: CK_MECHANISM_TYPE, iv: &[u8]) -> CK_MECHANISM {
     let iv = Box::leak(iv.to_vec().into_boxed_slice());
     with(

@@ -1,4 +1,4 @@
-//! Attacks that get a key out by wrapping it.
+//! Attacks that extract a key by wrapping it.
 
 use crate::{At, fails_unless};
 use cryptoki_sys::*;
@@ -23,7 +23,7 @@ fn wrap_and_decrypt() {
     });
 }
 
-/// Bortolozzo, Centenaro, Focardi, Steel 2010: a key gets one use after the other.
+/// Bortolozzo, Centenaro, Focardi, Steel 2010: the key's usage is switched from wrap to decrypt.
 #[test]
 fn first_wrap_then_decrypt() {
     fails_unless("wrap_and_decrypt", CKR_ATTRIBUTE_READ_ONLY, |at| {
@@ -43,7 +43,7 @@ fn first_wrap_then_decrypt() {
     });
 }
 
-/// A key whose template names no uses does not get both by default.
+/// A key whose template names no usages does not get both wrapping and data usages by default.
 #[test]
 fn defaults_do_not_mix_uses() {
     let at = At::strict();
@@ -73,7 +73,8 @@ fn encrypt_and_unwrap() {
     fails_unless("wrap_and_decrypt", CKR_ATTRIBUTE_READ_ONLY, |at| attack(at, true));
 }
 
-/// Java and Vault ask for all uses at once: such a key works on data, and wraps what could be read anyway.
+/// Java and Vault request all usages at once. Such a key can process data, but wraps only keys that are readable
+/// anyway.
 #[test]
 fn a_key_of_all_uses_works_on_data() {
     let at = At::strict();
@@ -85,7 +86,7 @@ fn a_key_of_all_uses_works_on_data() {
     assert_eq!(at.wrap(kwp(), key, open), Ok(sealed));
 }
 
-/// One half of a key pair wraps and the other decrypts, whether the pair was generated or imported.
+/// The public key wraps and the private key decrypts, whether the public key was generated or imported.
 #[test]
 fn a_pair_that_wraps_and_decrypts() {
     let oaep = || mechanism(CKM_RSA_PKCS_OAEP);
@@ -109,7 +110,8 @@ fn a_pair_that_wraps_and_decrypts() {
     });
 }
 
-/// The private half opens what the public half wrapped, by an agreement with the point that stands first.
+/// The private key recovers what the public key wrapped, by ECDH with the ephemeral point at the start of the wrapped
+/// key.
 #[test]
 fn a_pair_that_wraps_and_agrees() {
     let by = || mechanism(CKM_ECDH_AES_KEY_WRAP);
@@ -126,7 +128,7 @@ fn a_pair_that_wraps_and_agrees() {
         at.won(target, &at.decrypt(kwp(), opener, &wrapped[133..])?);
         Ok(())
     });
-    // By trusting the public half, an officer relies on it that the private half makes no agreements, now or later.
+    // An officer who trusts the public key relies on the private key never being used for key agreement, now or later.
     fails_unless("wrap_and_decrypt", CKR_ATTRIBUTE_READ_ONLY, |at| {
         let pair = pair(at, &[])?;
         assert_eq!(at.attribute(pair.private, CKA_DERIVE), Ok(vec![CK_FALSE]), "unless it is asked for");
@@ -146,7 +148,7 @@ fn a_wrapping_key_of_the_attackers_own() {
         assert_eq!(at.wrap(kwp(), own, at.aes(32, &kept)?), Err(CKR_KEY_NOT_WRAPPABLE));
         Ok(())
     });
-    // Somebody may know the value of a wrapping key that could be read once.
+    // The value of a wrapping key that was once readable may be known.
     fails_unless("foreign_wrapping_keys", CKR_KEY_NOT_WRAPPABLE, |at| {
         let own = at.aes(32, &[yes(CKA_WRAP), no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE)])?;
         let (value, target) = (at.attribute(own, CKA_VALUE)?, at.target(32));
@@ -158,7 +160,7 @@ fn a_wrapping_key_of_the_attackers_own() {
     });
 }
 
-/// Delaune, Kremer, Steel 2008: a wrapping key is wrapped under another, and comes back as one that decrypts.
+/// Delaune, Kremer, Steel 2008: a wrapping key is wrapped under another, and unwrapped with a data usage.
 #[test]
 fn a_wrapping_key_that_comes_back_with_another_use() {
     // An extractable key wraps nothing sensitive anyway, so here it unwraps.
@@ -174,7 +176,7 @@ fn a_wrapping_key_that_comes_back_with_another_use() {
         let inner = at.aes(32, &[yes(CKA_WRAP), yes(CKA_EXTRACTABLE)])?;
         at.wrap(kwp(), inner, at.target(32)).map(drop)
     });
-    // The other way round: a key that decrypts comes back as one that wraps.
+    // The reverse: a decryption key is wrapped, and unwrapped as a wrapping key.
     fails_unless("foreign_wrapping_keys", CKR_KEY_NOT_WRAPPABLE, |at| {
         let target = at.target(32);
         let inner = at.aes(32, &[yes(CKA_DECRYPT), yes(CKA_EXTRACTABLE)])?;
@@ -185,7 +187,7 @@ fn a_wrapping_key_that_comes_back_with_another_use() {
     });
 }
 
-/// A wrapping key stops unwrapping before it leaves the token, by a change or by a copy.
+/// CKA_UNWRAP is cleared, on the key or on a copy, so that the key can be wrapped like an ordinary one.
 #[test]
 fn a_wrapping_key_that_leaves_when_it_is_none() {
     let attack = |at: &At, by_copy: bool, kept: &[Attribute]| {
@@ -219,7 +221,8 @@ fn a_stronger_key_under_a_weaker_one() {
     };
     assert_eq!(under_rsa(&At::strict()), Err(CKR_WRAPPING_KEY_SIZE_RANGE));
     assert_eq!(under_rsa(&At::with("wrap_stronger")), Err(CKR_KEY_NOT_WRAPPABLE), "the next rule");
-    // P-521 is as strong as AES-256. The AES key in between may be weaker, because the attacker chooses its length.
+    // P-521 is as strong as AES-256, but the intermediate AES key may be weaker, because the attacker chooses its
+    // length.
     let through = |at: &At, bits| {
         let pair = at.module.wrapping_pair(at.session, CKM_EC_KEY_PAIR_GEN, P521);
         let parameter = CK_ECDH_AES_KEY_WRAP_PARAMS {
@@ -292,8 +295,8 @@ fn keys_out_of_nothing_and_out_of_pieces() {
     }
 }
 
-/// pkcs11-tool sets CKA_SENSITIVE to false on all keys that it makes or unwraps. A key that cannot leave cannot be
-/// read either, so such keys wrap and unwrap like others.
+/// pkcs11-tool sets CKA_SENSITIVE to false on all keys that it generates or unwraps. A non-extractable key is still
+/// unreadable, so such keys wrap and unwrap like sensitive ones.
 #[test]
 fn what_cannot_leave_cannot_be_read() {
     let at = At::strict();
@@ -311,8 +314,8 @@ fn what_cannot_leave_cannot_be_read() {
     assert_eq!(open, Err(CKR_TEMPLATE_INCONSISTENT));
 }
 
-/// Only an officer can trust a key. Keys with CKA_WRAP_WITH_TRUSTED leave under trusted keys only, and still have the
-/// attribute when they come back.
+/// Only an officer can set CKA_TRUSTED. Keys with CKA_WRAP_WITH_TRUSTED can be wrapped only by trusted keys, and keep
+/// the attribute when unwrapped.
 #[test]
 fn trust_is_the_officers() {
     let at = At::slot(crate::OFFICERS);
@@ -336,10 +339,10 @@ fn trust_is_the_officers() {
     assert_eq!(at.attribute(again, CKA_WRAP_WITH_TRUSTED), Ok(vec![CK_TRUE]));
     let other = at.aes(32, &[yes(CKA_WRAP)]).expect("a key");
     assert_eq!(at.wrap(kwp(), other, again), Err(CKR_KEY_NOT_WRAPPABLE));
-    // A key without that attribute leaves under any key.
+    // A key without that attribute can be wrapped by an untrusted key.
     let free = at.aes(32, &[yes(CKA_ENCRYPT), yes(CKA_EXTRACTABLE)]).expect("a key");
     at.wrap(kwp(), other, free).expect("it never was kept");
-    // A wrapping key leaves under a trusted key only.
+    // A wrapping key can be wrapped only by a trusted key.
     let inner = at.aes(32, &[yes(CKA_WRAP), yes(CKA_EXTRACTABLE)]).expect("a key");
     assert_eq!(at.wrap(kwp(), other, inner), Err(CKR_KEY_NOT_WRAPPABLE));
     at.wrap(kwp(), trusted, inner).expect("under a trusted key");

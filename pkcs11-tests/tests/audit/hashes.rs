@@ -95,7 +95,7 @@ fn the_input_of_a_mac_is_not_hashed_into_the_log() {
     assert_eq!((events(&entries), &entries[0]["details"]["data_sha256"]), (vec!["use"], &Value::Null));
 }
 
-/// The limit on the size of files makes every write to the token fail.
+/// A Python script that signs under a zero file size limit, which makes every write to the token fail.
 const SIGN_ON_A_FULL_DISK: &str = r#"
 import ctypes as C, os, resource, sys
 os.environ["STRONGROOM_CONFIG"] = "strongroom.toml"

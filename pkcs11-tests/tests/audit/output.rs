@@ -1,4 +1,4 @@
-//! Untrusted text stays text in every output, and a failed write is never a success.
+//! Checks that untrusted text is escaped in every output, and that failed writes are reported as errors.
 
 use crate::text;
 use crate::vault::Vault;
@@ -17,7 +17,8 @@ fn assert_escaped(output: &str) {
     assert!(!output.contains(['\u{1b}', '\u{9b}', '\u{202e}']), "{output:?}");
 }
 
-/// Takes an escape sequence as its program name, and tries 300 logins with a name that holds a forged line.
+/// A Python client whose process name contains an escape sequence. It tries 300 logins with a user name that contains a
+/// forged log line.
 const HOSTILE_CLIENT: &str = r#"
 import ctypes as C, os, sys
 os.environ["STRONGROOM_CONFIG"] = "client.toml"

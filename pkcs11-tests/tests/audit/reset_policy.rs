@@ -1,9 +1,10 @@
-//! The reset policy: how `init` asks for it, and what `doctor` says of it.
+//! Tests of the reset policy: how `init` prompts for it, and how `doctor` reports it.
 
 use crate::vault::Vault;
 use crate::{alone, text};
 
-/// Runs a command at a terminal, types a password at each prompt for one, and the next argument at each other question.
+/// A Python script that runs a command in a pseudo-terminal. It types a password at each password prompt, and its next
+/// argument at each other prompt.
 const AT_A_TERMINAL: &str = r#"
 import os, pty, signal, sys, termios, time
 signal.alarm(60)
@@ -28,7 +29,7 @@ while True:
 assert os.waitpid(pid, 0)[1] == 0 and not answers, (seen, answers)
 "#;
 
-/// A folder whose configuration names a token that is not made yet.
+/// Returns a fixture whose configuration names a token that does not exist yet.
 fn without_token() -> Vault {
     let vault = Vault::new();
     vault.write("strongroom.toml", text(&vault.read("strongroom.toml")).replace("token.db", "new/token.db"));

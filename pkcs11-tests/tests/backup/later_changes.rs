@@ -1,4 +1,5 @@
-//! Restores of a backup that is older or newer than a rotation, a lock or an officer's decision about trust.
+//! Tests that restore a backup taken before or after a key rotation, an account lock, or an officer's change of
+//! CKA_TRUSTED.
 
 use super::{said, strongroom, text};
 use pkcs11_tests::{PIN, cheap_config, make_user};
@@ -47,7 +48,7 @@ impl Host {
         self.with_words(line, |words| said(&self.config, words))
     }
 
-    /// Returns the message.
+    /// Runs a command that must fail, and returns its output.
     fn fails(&self, line: &str) -> String {
         let output = self.with_words(line, |words| strongroom(&self.config, words));
         assert_eq!(output.status.code(), Some(1), "{line}: {}", text(&output));
@@ -265,7 +266,7 @@ fn a_stolen_version_is_remembered_across_restores() {
         let restored = host.json(&host.prepare(Restore::Token, backup, ""));
         assert_eq!(restored["keys"][0]["suspended"], json!([active]));
     }
-    // A newer version from a later backup takes over.
+    // Restoring a newer version from a later backup makes it active.
     host.run(&format!("backup restore @third --recovery-key @recovery --only-key {third}"));
     assert_eq!(host.id("k"), third);
     assert_eq!(host.run("crypto decrypt k @sealed"), "third");

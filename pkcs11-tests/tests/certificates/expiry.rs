@@ -19,7 +19,7 @@ fn rows(code: i32, rows: &[&str]) -> (i32, Vec<String>) {
     (code, rows.iter().map(ToString::to_string).collect())
 }
 
-/// The line of `doctor` for a check, which must deserve a look.
+/// Returns the `doctor` line for a check, and asserts that it is a warning.
 fn warning(vault: &Vault, options: &str, check: &str) -> String {
     let said = vault.plays(&format!("strongroom {options} doctor || true"));
     let line = said.lines().find(|line| line.starts_with(&format!("slot 0: {check}  "))).expect(&said);
@@ -53,7 +53,7 @@ fn certificates_and_keys_are_listed_before_they_expire() {
     assert_eq!(expiring(&vault, anonymous), rows(3, &["certificate web expiring"]));
     vault.refused(2, &["expiring", "--within", "soon"]);
 
-    // What has a successor does not make a timer fail.
+    // A certificate that has a replacement does not cause a failing exit code, so a scheduled check still passes.
     vault.plays(
         "strongroom certificate self-sign web --out new.pem; strongroom certificate import new.pem --beside",
     );
