@@ -1,6 +1,6 @@
-//! Every way to reach a token file works as `docs/token-files.md` says, or is refused with advice.
-//! Programs are processes of their own, and mounts are in a namespace of their own. Needs root, by sudo if
-//! necessary, and the package bindfs.
+//! Tests that every way to access a token file (bind mounts, links, network file systems, deleted WAL files, closed
+//! descriptors) either works as `docs/token-files.md` says or is rejected with advice. Programs run as child processes,
+//! and mounts are made in a private namespace. Needs root (through sudo if necessary) and the package bindfs.
 
 use pkcs11_tests::own_files::OwnFiles;
 use pkcs11_tests::role::{Role, play};
@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::ptr::null_mut;
 
-/// A role: a program that loads the module. `make NAME` answers with the code, and `count NAME` with the number of
-/// objects that have the name. `reuse` and `intact` are those of [`OwnFiles`].
+/// Child process: a program that loads the module. `make NAME` creates an object and replies with the return code;
+/// `count NAME` replies with the number of objects with that name. For `reuse` and `intact`, see [`OwnFiles`].
 #[test]
 #[ignore = "a role of the tests below"]
 fn role_program() {
@@ -38,7 +38,7 @@ fn role_program() {
     assert!(own.are_intact());
 }
 
-/// A folder with a token, and the names of the objects that programs made on it.
+/// A directory with a token, and the names of the objects that programs have created in it.
 struct Place {
     folder: tempfile::TempDir,
     config: PathBuf,
@@ -71,7 +71,8 @@ impl Place {
         command
     }
 
-    /// Another configuration, in another folder, that reaches the same token by this path.
+    /// Writes a configuration, in another directory, that reaches the same token through `path`. `more` holds extra
+    /// slot options.
     fn seen_at(&self, path: &Path, more: &str) -> PathBuf {
         let folder = self.path("elsewhere");
         std::fs::create_dir_all(&folder).expect("folder");
@@ -86,7 +87,7 @@ impl Place {
         Role::start(config, "role_program")
     }
 
-    /// Makes an object, and expects CKR_OK.
+    /// Has the program create an object, and expects `CKR_OK`.
     fn make(&mut self, program: &mut Role) {
         let name = format!("object-{}", self.made.len());
         assert_eq!(program.ask(&format!("make {name}")), "0x0", "{name}");
@@ -109,7 +110,7 @@ impl Place {
         later.end();
     }
 
-    /// Checks that the command is refused, with this word in its message.
+    /// Checks that `strongroom verify` fails, with this text in its message.
     fn is_refused(&self, config: &Path, word: &str) {
         let (fine, words) = said(&mut self.tool(config, &["verify"]));
         assert!(!fine && words.contains(word), "no {word:?} in: {words}");
@@ -121,7 +122,7 @@ fn said(command: &mut Command) -> (bool, String) {
     (status.success(), String::from_utf8_lossy(&[stdout, stderr].concat()).into_owned())
 }
 
-/// Runs a script with mounts of its own, which end with it. Returns its output.
+/// Runs a script as root in a private mount namespace. Returns whether it succeeded, and its output.
 fn with_mounts(script: &str, config: &Path) -> (bool, String) {
     // SAFETY: only reads the user's id.
     let root = unsafe { libc::geteuid() } == 0;
@@ -189,8 +190,8 @@ fn programs_that_come_by_a_symbolic_link_work_with_the_others() {
     place.is_all_there();
 }
 
-/// Whichever of the files is removed: running programs continue, new ones join them, and every change that was
-/// answered with CKR_OK survives when all are killed.
+/// Whether the WAL, the WAL index or both are deleted, running programs continue, new ones can open the token, and
+/// every change that returned `CKR_OK` survives when all are killed.
 #[test]
 fn removed_log_files_cost_nothing() {
     for removed in [&["token.db-shm"][..], &["token.db-wal"], &["token.db-wal", "token.db-shm"]] {
@@ -213,7 +214,8 @@ fn removed_log_files_cost_nothing() {
     }
 }
 
-/// The service hides its memory from its own account, and with it the descriptors by which others reach a removed file.
+/// The service is not dumpable, which hides its memory from its own account, but also the descriptors in `/proc`
+/// through which other processes reach a deleted file.
 /// Threat model, "A service": the service's account
 #[test]
 fn a_service_is_not_dumpable_and_gives_up_removed_log_files() {
@@ -239,7 +241,7 @@ fn a_service_is_not_dumpable_and_gives_up_removed_log_files() {
     place.is_all_there();
 }
 
-/// `rsync --delete` from an older copy replaces these files by others.
+/// `rsync --delete` from an older copy replaces the WAL and the WAL index with stale ones.
 #[test]
 fn exchanged_log_files_cost_nothing() {
     let mut place = Place::new();
@@ -263,7 +265,7 @@ fn exchanged_log_files_cost_nothing() {
     place.is_all_there();
 }
 
-/// Before a fork, the program closes the file. That would lose the removed log, which only this program can still
+/// The module closes the token file before a fork. That must not lose a deleted WAL, which only this program can still
 /// reach.
 #[test]
 fn a_program_that_forks_keeps_what_a_removed_log_held() {
@@ -278,8 +280,9 @@ fn a_program_that_forks_keeps_what_a_removed_log_held() {
     place.is_all_there();
 }
 
-/// A daemon closes all descriptors, or some, and opens files of its own. Its locks on the token are gone with them, so
-/// another process may remove the log meanwhile. Whatever the daemon does next harms neither its files nor the token.
+/// A daemon closes some or all descriptors, and reuses their numbers for its own files. That releases its locks on the
+/// token, so another process may remove the WAL meanwhile. Whatever the daemon does next must harm neither its files
+/// nor the token.
 #[test]
 fn a_program_that_reuses_the_tokens_descriptors_goes_on() {
     let mut place = Place::new();
@@ -309,7 +312,7 @@ fn a_program_that_reuses_the_tokens_descriptors_goes_on() {
     place.is_all_there();
 }
 
-/// After it has reopened the token, the program holds its locks again: a process that ends leaves the log in place.
+/// After reopening the token, the program holds its locks again, so another process that exits leaves the WAL in place.
 #[test]
 fn a_program_that_closed_its_descriptors_takes_its_locks_again() {
     let mut place = Place::new();
@@ -326,7 +329,7 @@ fn a_program_that_closed_its_descriptors_takes_its_locks_again() {
     place.is_all_there();
 }
 
-/// Two FUSE mounts of one folder behave like two hosts: neither sees the locks of the other.
+/// Two FUSE mounts of one directory behave like two hosts: neither sees the other's locks.
 #[test]
 fn a_network_file_system_is_refused_unless_one_host_has_it_alone() {
     let place = Place::new();
@@ -354,7 +357,7 @@ fn a_copy_of_the_file_alone_is_whole_when_all_programs_have_ended() {
     place.make(&mut second);
     first.end();
     place.make(&mut second);
-    // Before a fork, the file is closed without tidying up, so C_Finalize finds nothing open.
+    // Before a fork, the file is closed without a checkpoint, so `C_Finalize` finds nothing open.
     assert_eq!(second.ask("fork now"), "true");
     second.end();
     assert!(!place.path("token.db-wal").exists(), "changes outside of the file");

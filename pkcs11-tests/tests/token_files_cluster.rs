@@ -1,4 +1,5 @@
-//! After an agent has stopped, the token's file is complete by itself.
+//! Tests that the token file is self-contained, with no changes left in the WAL, after the replication agent has
+//! stopped.
 
 #[allow(dead_code, reason = "shared by several tests")]
 #[path = "cluster/hosts.rs"]

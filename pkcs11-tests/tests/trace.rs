@@ -1,5 +1,5 @@
-//! The call trace. A child process makes every kind of call with `STRONGROOM_TRACE` set. The file reports these calls,
-//! but no secrets.
+//! Tests the PKCS#11 call trace. A child process makes every kind of call with `STRONGROOM_TRACE` set. The trace file
+//! must record these calls, but no secrets.
 
 use cryptoki_sys::*;
 use pkcs11_tests::forked::Child;
@@ -19,7 +19,7 @@ fn mechanism(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
     CK_MECHANISM { mechanism: kind, pParameter: null_mut(), ulParameterLen: 0 }
 }
 
-/// Runs the role below in another process.
+/// Runs `role_client` in a child process.
 fn role(config: &Path, trace: Option<&Path>) -> Output {
     let mut command = Command::new(std::env::current_exe().expect("this program"));
     command.args(["--exact", "role_client", "--ignored", "--nocapture"]).env("STRONGROOM_CONFIG", config);
@@ -32,7 +32,7 @@ fn role(config: &Path, trace: Option<&Path>) -> Output {
     ran
 }
 
-/// A role: makes the calls, and prints every secret that it gets, so that the test can search for them.
+/// Child process: makes the calls, and prints every secret that it receives, so that the test can search for them.
 #[test]
 #[ignore = "a role of the tests below"]
 fn role_client() {
@@ -143,12 +143,12 @@ fn work(module: &Module, session: CK_SESSION_HANDLE) {
     // An unaligned mechanism: the trace must read it as carefully as the calls do.
     let mut room = [0u8; size_of::<CK_MECHANISM>() + 1];
     let odd: *mut CK_MECHANISM = room.as_mut_ptr().wrapping_add(1).cast();
-    // SAFETY: there is room for a mechanism behind the odd address.
+    // SAFETY: the buffer is large enough for a mechanism at the odd address.
     unsafe { odd.write_unaligned(mechanism(CKM_SHA512)) };
     assert_eq!(call!(module, C_DigestInit, session, odd), CKR_OK);
 }
 
-/// Runs `work` in a forked child, where it must return true. Returns the child's process id.
+/// Runs `f` in a forked child, where it must return true. Returns the child's process ID.
 fn in_child(work: impl FnOnce() -> bool) -> i32 {
     let child = Child::start(work);
     let number = child.number();
@@ -156,8 +156,8 @@ fn in_child(work: impl FnOnce() -> bool) -> i32 {
     number
 }
 
-/// The calls of a forked child are in the file, too, with its own process id. Daemons close every descriptor after a
-/// fork, and their own files may then get the number of the trace's: nothing may be written there.
+/// A forked child's calls are traced too, with its own process ID. Daemons close every descriptor after a fork, so one
+/// of their files may reuse the trace's descriptor number: nothing may be written to it.
 fn forks(module: &Module, session: CK_SESSION_HANDLE) {
     let child = in_child(|| call!(module, C_SessionCancel, session, CKF_DIGEST) == CKR_OK);
     println!("child {child}");
@@ -181,7 +181,7 @@ fn contains(text: &[u8], secret: &[u8]) -> bool {
     text.windows(secret.len()).any(|window| window == secret)
 }
 
-/// Checks that no secret is in the text, neither as it is nor in hexadecimal.
+/// Asserts that the text contains no secret, either raw or in hexadecimal.
 fn tells_no_secret(text: &[u8]) {
     for secret in [SO_PIN, PIN, b"wrong-pin-1", &KEY[1..], &PLAIN[..8], OBJECT, IV] {
         let hex: String = secret.iter().map(|byte| format!("{byte:02x}")).collect();
@@ -191,7 +191,7 @@ fn tells_no_secret(text: &[u8]) {
     }
 }
 
-/// The lines without the time, process and thread at their beginning, and without the duration at their end.
+/// Returns the trace's lines without the leading time, process and thread, and without the trailing duration.
 fn calls(text: &str) -> Vec<&str> {
     let call = |line: &'_ str| -> usize { line.find("C_").unwrap_or_else(|| panic!("no call: {line}")) };
     text.lines()

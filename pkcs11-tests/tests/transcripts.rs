@@ -1,8 +1,9 @@
-//! Runs the pages of `docs/reference/transcripts/`. They document the command line, and this keeps them true.
+//! Runs the CLI transcripts in `docs/reference/transcripts/` as snapshot tests, which keeps that documentation
+//! accurate.
 //!
-//! Each page has a folder, a home and a token of its own. In its `console` blocks, bash runs each line `$ …`; an
-//! `export` lasts to the page's end. Below the line stand its standard output and error, and `? N` if the exit code N
-//! is not 0. `SNAPSHOTS=overwrite cargo test -p pkcs11-tests --test transcripts` writes the pages anew.
+//! Each page gets its own directory, home and token. Bash runs each `$ …` line of its `console` blocks; an `export`
+//! lasts until the end of the page. The line is followed by its standard output and error, and by `? N` if its exit
+//! code N is not 0. `SNAPSHOTS=overwrite cargo test -p pkcs11-tests --test transcripts` regenerates the pages.
 //!
 //! The pages of each released build, in `released/COMMIT/transcripts/`, run too: scripts that were written for it must
 //! keep working. `released/differences.txt` lists each exception with its reason.
@@ -16,7 +17,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex, OnceLock};
 
-/// A page that is being run.
+/// The directory and exported variables in which one page's commands run.
 struct Page {
     folder: tempfile::TempDir,
     exports: String,
@@ -62,7 +63,8 @@ impl Page {
     }
 }
 
-/// The present output of each command of a page. Many pages have the same commands in several releases, and run only once.
+/// Returns the current output of each command of a page. The result is cached, because many pages have the same
+/// commands in several releases.
 fn outputs(parts: &[Part<'_>]) -> Vec<String> {
     type Outputs = Arc<OnceLock<Vec<String>>>;
     static BY_COMMANDS: Mutex<BTreeMap<Vec<String>, Outputs>> = Mutex::new(BTreeMap::new());
@@ -75,7 +77,7 @@ fn outputs(parts: &[Part<'_>]) -> Vec<String> {
     outputs.get_or_init(run).clone()
 }
 
-/// The page with the present output of its commands.
+/// Returns the page with each recorded output replaced by the current one.
 fn replayed(text: &str) -> String {
     let parts = parse(text);
     let mut outputs = outputs(&parts).into_iter();
@@ -94,9 +96,9 @@ enum Part<'a> {
 /// A command of a page, with the output that the page shows.
 struct Recorded {
     line_number: usize,
-    /// Its lines as the page has them.
+    /// The command's lines, as written on the page.
     source: String,
-    /// The same as one line, without the prompt.
+    /// The command as a single line, without the prompt.
     joined: String,
     output: String,
 }
@@ -140,8 +142,8 @@ fn pages(folder: &Path) -> Vec<PathBuf> {
     pages
 }
 
-/// `strongroom login` needs the first process of its session, and in a container that may be outside. The call fails only
-/// for the first process of a group, whose session is here.
+/// Starts a new process session. `strongroom login` needs to see its session leader, which may be outside a container.
+/// `setsid` fails only for a process group leader, whose session is then local.
 fn start_session() {
     let _ = rustix::process::setsid();
 }

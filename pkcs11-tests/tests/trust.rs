@@ -1,5 +1,5 @@
-//! Trust in certificates as objects (CKO_TRUST, PKCS#11 3.2), as NSS makes and finds them. A user's trust counts for
-//! that user only, and an officer's for everybody.
+//! Tests certificate trust objects (`CKO_TRUST`, PKCS#11 3.2), as NSS creates and finds them. A user's trust object
+//! applies to that user only, and an officer's to everybody.
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{Attribute, bytes, no, number, set, template, yes};
@@ -8,18 +8,18 @@ use pkcs11_tests::{Module, PIN, RW, Result, SO_PIN, call, cheap_config, check, m
 const ISSUER: &[u8] = b"\x30\x0d\x31\x0b\x30\x09\x06\x03\x55\x04\x03\x0c\x02CA";
 const SERIAL: &[u8] = b"\x02\x01\x07";
 
-/// The constants with the type that C gives them.
+/// Redefines the `CKT_` constants with the type `CK_TRUST`.
 macro_rules! trusts {
     ($($name:ident)*) => { $(const $name: CK_TRUST = cryptoki_sys::$name as CK_TRUST;)* };
 }
 trusts! { CKT_TRUST_UNKNOWN CKT_TRUSTED CKT_TRUST_ANCHOR CKT_NOT_TRUSTED CKT_TRUST_MUST_VERIFY_TRUST }
 
-/// The attributes by which NSS (since 3.114) searches for the trust in a certificate.
+/// Returns the template with which NSS (since 3.114) searches for a certificate's trust object.
 fn sought() -> Vec<Attribute> {
     vec![number(CKA_CLASS, CKO_TRUST), bytes(CKA_ISSUER, ISSUER), bytes(CKA_SERIAL_NUMBER, SERIAL)]
 }
 
-/// The object that NSS makes for `certutil -t C,,`.
+/// Returns the template of the trust object that NSS creates for `certutil -t C,,`.
 fn anchor() -> Vec<Attribute> {
     let mut made = vec![yes(CKA_TOKEN)];
     made.extend(sought());
@@ -81,12 +81,12 @@ fn bad_input(at: &At) {
         (with(anchor(), bytes(CKA_TRUST_SERVER_AUTH, b"x")), CKR_ATTRIBUTE_VALUE_INVALID),
         (with(anchor(), bytes(CKA_HASH_OF_CERTIFICATE, &[9; 20])), CKR_ATTRIBUTE_VALUE_INVALID),
         (with(anchor(), bytes(CKA_VALUE, b"x")), CKR_ATTRIBUTE_TYPE_INVALID),
-        // Only an officer can make trust that everybody sees.
+        // Only an officer can create a public trust object.
         (with(anchor(), no(CKA_PRIVATE)), CKR_ATTRIBUTE_READ_ONLY),
     ] {
         assert_eq!(at.make(&attributes), Err(code));
     }
-    // Distrust needs no hash: it is meant for every certificate with that issuer and serial number.
+    // Distrust needs no hash: it applies to every certificate with that issuer and serial number.
     let mut distrust = hashless;
     distrust.retain(|attribute| attribute.bytes != number(0, CKT_TRUST_ANCHOR).bytes);
     distrust.retain(|attribute| attribute.bytes != number(0, CKT_TRUST_MUST_VERIFY_TRUST).bytes);
@@ -117,7 +117,7 @@ fn trust_is_ones_own_or_the_officers() {
     assert_eq!(at.trust(own, CKA_TRUST_EMAIL_PROTECTION), CKT_NOT_TRUSTED);
     assert_eq!(at.trust(own, CKA_TRUST_TIME_STAMPING), CKT_TRUST_UNKNOWN, "what nobody said");
     assert_eq!(module.attribute(session, own, CKA_PRIVATE), Ok(vec![CK_TRUE]));
-    // The trust may change, but not the certificate that it is about.
+    // The trust values may change, but not the attributes that identify the certificate.
     assert_eq!(set(module, session, own, CKA_TRUST_SERVER_AUTH, &CKT_NOT_TRUSTED.to_ne_bytes()), CKR_OK);
     assert_eq!(at.trust(own, CKA_TRUST_SERVER_AUTH), CKT_NOT_TRUSTED);
     for kind in [CKA_ISSUER, CKA_SERIAL_NUMBER, CKA_HASH_OF_CERTIFICATE] {

@@ -1,5 +1,5 @@
-//! An officer's trust in a key that only its user sees. The officer names the key by its id. The tests show what the
-//! trust permits in a running program, what it does not permit, and how long it lasts.
+//! Tests how an officer sets `CKA_TRUSTED` on a user's private key object, which the officer cannot see and must name
+//! by its ID: what the flag permits in a running program, what it does not, and how long it lasts.
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{Attribute, bytes, number, set, yes};
@@ -36,7 +36,8 @@ impl At {
         call!(self.at.module, C_WrapKey, self.session, &mut by, wrapping, key, out.as_mut_ptr(), &mut length)
     }
 
-    /// Runs `strongroom key set-attribute KEY --name trusted` with this variable and password.
+    /// Runs `strongroom key set-attribute KEY --name trusted`. `password` is the name and value of the environment
+    /// variable.
     fn trust(&self, key: &str, value: &str, password: (&str, &[u8])) -> Output {
         Command::new(tool_path())
             .args(["key", "set-attribute", key, "--name", "trusted", "--value", value, "--config"])
@@ -62,8 +63,8 @@ fn an_officer_trusts_a_key_that_he_does_not_see() {
     let wrapping = at.aes(&[yes(CKA_WRAP), yes(CKA_UNWRAP), bytes(CKA_LABEL, b"outwards")]);
     let kept = at.aes(&[yes(CKA_ENCRYPT), yes(CKA_EXTRACTABLE), yes(CKA_WRAP_WITH_TRUSTED)]);
     assert_eq!(at.wrap(wrapping, kept), CKR_KEY_NOT_WRAPPABLE);
-    // The owner cannot trust the key, not even in the officer's place. The officer has to give the id of a key that
-    // exists.
+    // The owner cannot mark the key as trusted, not even by posing as the officer. The officer must give the ID of an
+    // existing key.
     let own = at.trust(&at.id(wrapping), "true", ("STRONGROOM_OFFICER_PASSWORD", PIN));
     assert!(!own.status.success(), "{}", said(&own));
     let none = at.officer("00000000-0000-4000-8000-000000000000", "true");
@@ -76,7 +77,7 @@ fn an_officer_trusts_a_key_that_he_does_not_see() {
     assert!(done.status.success(), "{}", said(&done));
     assert!(at.is_trusted(wrapping), "seen by a program that runs");
     assert_eq!(at.wrap(wrapping, kept), CKR_OK);
-    // A trusted key gets no new use, and stays trusted when its owner changes other attributes.
+    // A trusted key cannot gain usage flags, and stays trusted when its owner changes other attributes.
     assert_eq!(set(module, session, wrapping, CKA_DERIVE, &[CK_TRUE]), CKR_ATTRIBUTE_READ_ONLY);
     assert_eq!(set(module, session, wrapping, CKA_TRUSTED, &[CK_FALSE]), CKR_ATTRIBUTE_READ_ONLY);
     assert_eq!(set(module, session, wrapping, CKA_LABEL, b"renamed"), CKR_OK);
@@ -94,8 +95,8 @@ fn an_officer_trusts_a_key_that_he_does_not_see() {
     assert!(!at.is_trusted(wrapping));
 }
 
-/// Officers cannot see the key, so they cannot judge it: a key that somebody may know does not become trusted by its
-/// id.
+/// Officers cannot see the key, so they cannot vet it. A key whose value may be known outside the token (imported or
+/// extractable) therefore does not become trusted by its ID.
 #[test]
 fn his_trust_counts_of_keys_that_nobody_knows() {
     let at = At { at: fixture(), session: fixture().open() };

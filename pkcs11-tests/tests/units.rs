@@ -1,4 +1,5 @@
-//! Unit files for systemd: they keep the options that they were printed with, systemd accepts them, and their commands start.
+//! Tests the generated systemd unit files: they preserve the options that they were generated with, systemd accepts
+//! them, and their commands start.
 
 mod vault;
 
@@ -29,7 +30,7 @@ fn settings<'a>(unit: &'a str, name: &str) -> Vec<&'a str> {
     unit.lines().filter_map(|line| line.strip_prefix(name)?.strip_prefix('=')).collect()
 }
 
-/// The words of `ExecStart=`, by the rules of systemd.syntax(7) and systemd.service(5).
+/// Splits `ExecStart=` into arguments, by the rules of systemd.syntax(7) and systemd.service(5).
 fn exec_start(unit: &str) -> Vec<String> {
     let word = Regex::new(r#""((?:[^"\\]|\\.)*)"|(\S+)"#).expect("a pattern");
     let escape = Regex::new(r"\\(.)|%(%)|\$(\$)|[%$]\w+").expect("a pattern");
@@ -37,7 +38,8 @@ fn exec_start(unit: &str) -> Vec<String> {
     words.map(|word| escape.replace_all(word.extract::<1>().1[0], "$1$2$3").into_owned()).collect()
 }
 
-/// The unit's command as systemd runs it: in `/`, with only the unit's environment. `runner` comes before it.
+/// Builds the unit's command as systemd runs it: in `/`, with only the unit's environment. `runner` is a wrapper
+/// command to prepend.
 fn start(unit: &str, runner: &[&str]) -> Command {
     let words: Vec<String> = runner.iter().map(|word| (*word).to_owned()).chain(exec_start(unit)).collect();
     let mut command = Command::new(&words[0]);
@@ -69,7 +71,7 @@ fn verify(vault: &Vault, units: &[(&str, &str)]) {
     assert!(ran.status.success() && complaints.is_empty(), "{complaints}");
 }
 
-/// Reads the options from the help, so that it covers new ones.
+/// The options are read from `--help`, so that new ones are covered automatically.
 #[test]
 fn a_unit_keeps_every_option_or_refuses_it_by_name() {
     let vault = Vault::new();
@@ -199,7 +201,7 @@ fn a_wrong_configuration_is_not_retried_and_a_missing_account_is() {
             let code = start(&unit, &[]).output().expect("the service").status.code();
             assert!(!is_restarted(&unit, code), "{command}: {wrong}");
         }
-        // Outside a unit, the exit code is the usual one.
+        // Outside a unit, the exit code is the normal 1.
         vault.refused(1, &split(command));
     }
     vault.configure("");

@@ -1,5 +1,5 @@
-//! When a key may be used at all: not while its owner has suspended it, before its first day, or after its last one.
-//! Every use is tried, and running processes notice a change.
+//! Tests key suspension and validity dates: a key cannot be used while suspended or before its start date, and cannot
+//! protect new data after its end date. Every operation is tried, and running processes must notice a change.
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{Attribute, P256, SUSPENDED, bytes, no, number, template, yes};
@@ -15,7 +15,7 @@ const AUDIT_USE: CK_ATTRIBUTE_TYPE = CKA_VENDOR_DEFINED | 0x5352_0001;
 const BOB: &[u8] = b"bob:bob-9876";
 const NO: CK_RV = CKR_KEY_FUNCTION_NOT_PERMITTED;
 
-/// The keys of a test, and another key to wrap and to be wrapped.
+/// The keys under test, and a helper key that wraps them and is wrapped by them.
 struct Keys {
     at: &'static Fixture,
     session: CK_SESSION_HANDLE,
@@ -29,7 +29,7 @@ struct Keys {
 type Begin = unsafe extern "C" fn(CK_SESSION_HANDLE, *mut CK_MECHANISM, CK_OBJECT_HANDLE) -> CK_RV;
 
 impl Keys {
-    /// Keys with all uses. The tests then set attributes on all of them.
+    /// Generates keys with all usage flags. The tests then set attributes on all of them.
     fn new() -> Keys {
         let (at, session) = (fixture(), fixture().open());
         let all =
@@ -100,7 +100,7 @@ impl Keys {
         call!(module, C_DeriveKey, session, &mut ecdh, self.private, list.as_mut_ptr(), 1, &mut key)
     }
 
-    /// The code of a C_…Init. An operation that began is ended.
+    /// Calls a `C_…Init` function and returns its code. Cancels the operation if it started.
     fn begin(&self, begin: Option<Begin>, kind: CK_MECHANISM_TYPE, key: CK_OBJECT_HANDLE) -> CK_RV {
         let begin = begin.expect("function");
         // SAFETY: the function is the module's.
@@ -120,7 +120,8 @@ impl Keys {
         code
     }
 
-    /// Every use: its name, whether it only reads data that were protected before, and its code.
+    /// Tries every operation. Returns its name, whether it only processes previously protected data, and its return
+    /// code.
     fn uses(&self) -> Vec<(&'static str, bool, CK_RV)> {
         // SAFETY: the table is the module's.
         let list = unsafe { &*self.at.module.list };
@@ -139,7 +140,8 @@ impl Keys {
         ]
     }
 
-    /// Checks the codes of new work and of reading, twice: the second time, the module knows the key already.
+    /// Checks the return codes of operations that protect new data, and of those that process existing data. Runs
+    /// twice, to cover the module's cached key as well.
     fn assert_uses(&self, when: &str, new_work: CK_RV, reading: CK_RV) {
         for _ in 0..2 {
             for (name, reads, code) in self.uses() {
@@ -149,7 +151,7 @@ impl Keys {
     }
 }
 
-/// The day this many days from today, as YYYYMMDD.
+/// Returns the date `days` days from today, as YYYYMMDD.
 fn day(days: i32) -> Vec<u8> {
     let wanted = format!("{days} days");
     let output = Command::new("date").args(["-u", "+%Y%m%d", "-d", &wanted]).output().expect("date");
@@ -215,7 +217,8 @@ fn a_suspended_key_has_no_use() {
     keys.assert_uses("resumed", CKR_OK, CKR_OK);
 }
 
-/// A role: bob's process, which signs with the key of a label until that fails, and answers with the code.
+/// Child process: bob signs with the key of a given label until that fails or the time is up, and replies with the
+/// return code.
 #[test]
 #[ignore = "a role of the tests below"]
 fn role_bob() {
@@ -269,7 +272,8 @@ fn suspended_by_the_command_everywhere() {
     assert!(!strongroom(&["key", "suspend", "shared"], BOB).status.success(), "a sharer does not");
     let suspended = strongroom(&["key", "suspend", "shared"], PIN);
     assert!(suspended.status.success(), "{}", String::from_utf8_lossy(&suspended.stderr));
-    // The key is suspended while bob's process signs. Otherwise that would go on to its end, and answer CKR_OK.
+    // The key is suspended while bob's process is signing. Otherwise the process would sign until its time is up, and
+    // reply `CKR_OK`.
     assert_eq!(bob.number("shared 0"), NO);
     assert_eq!(bob.answer(), NO.to_string());
     assert!(strongroom(&["key", "resume", "shared"], PIN).status.success());

@@ -1,6 +1,7 @@
-//! Published vectors through the C interface, including those that must fail. The vectors of NIST and others are in a
-//! folder that is read as a whole: a file of an unknown family fails the test, and so does a family without vectors.
-//! From each set of Project Wycheproof, a sample is tested. A mechanism that passes no vector must not be advertised.
+//! Runs published test vectors through the C interface, including those that must fail. The directory with the vectors
+//! of NIST and others is read in full: a file of an unknown family fails the test, and so does a family without
+//! vectors. A sample of each Project Wycheproof set is tested. A mechanism that passes no vector must not be
+//! advertised.
 
 mod acvp {
     pub mod file;
@@ -37,7 +38,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::ptr::null_mut;
 
-/// Runs one vector. Returns false if the vector is about something that the module does not have.
+/// Runs one vector. Returns false if the module does not support what the vector tests.
 type Run = fn(&Vector) -> bool;
 
 fn runner(folder: &str, file: &str) -> Run {
@@ -86,11 +87,11 @@ fn files(folder: &Path) -> Vec<PathBuf> {
 
 fn every_file_holds() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("vectors/nist");
-    // For each folder: (vectors that passed, those among them that must be refused).
+    // For each directory: (vectors that passed, negative vectors among them).
     let mut counts: BTreeMap<String, (usize, usize)> = BTreeMap::new();
     for folder in files(&root) {
         let name = folder.file_name().expect("name").to_string_lossy().into_owned();
-        // These vectors are for the KDF alone, which is no mechanism: src/crypto/derive.rs tests them.
+        // These vectors test a bare KDF, which has no mechanism: `src/crypto/derive.rs` runs them.
         if name == "KDF" {
             continue;
         }
@@ -143,8 +144,8 @@ fn every_file_holds() {
 
 type Walk = fn(&mut Count);
 
-/// The sets of Project Wycheproof and of NIST's ACVP, with the fewest vectors, and the fewest that must be refused,
-/// that each has to reach.
+/// The vector sets of Project Wycheproof and NIST's ACVP: name, runner, minimum number of vectors, and minimum number
+/// of negative vectors.
 const WALKS: [(&str, Walk, usize, usize); 20] = [
     ("ML-DSA of ACVP", acvp::signatures::ml_dsa, 70, 40),
     ("SLH-DSA of ACVP", acvp::signatures::slh_dsa, 40, 20),

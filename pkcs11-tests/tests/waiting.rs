@@ -1,5 +1,5 @@
-//! C_WaitForSlotEvent as strongSwan and NSS use it: many threads wait, and C_Finalize wakes them all, even if
-//! C_Initialize follows at once.
+//! Tests `C_WaitForSlotEvent` as strongSwan and NSS use it: many threads wait, and `C_Finalize` wakes them all, even if
+//! `C_Initialize` follows immediately.
 
 use cryptoki_sys::*;
 use pkcs11_tests::{Module, call, cheap_config};

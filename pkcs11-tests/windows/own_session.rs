@@ -1,5 +1,5 @@
-//! Prints the microseconds of a signature by the calls that `strongroom crypto sign` makes in its session, to compare the key
-//! storage provider with: `own_session HOST:PORT IDENTITY-FILE PASSWORD`.
+//! A baseline for the Windows key storage provider: prints the microseconds per signature with the requests that
+//! `strongroom crypto sign` sends. Usage: `own_session HOST:PORT IDENTITY-FILE PASSWORD`.
 #![allow(clippy::expect_used)]
 
 #[cfg(windows)]

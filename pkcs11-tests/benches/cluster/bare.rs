@@ -1,4 +1,4 @@
-//! etcd itself, by the client that the sync uses: what ours is compared with.
+//! The baseline of the cluster benchmark: etcd alone, through the same client that replication uses.
 
 use std::time::{Duration, Instant};
 use strongroom_model::config::ClusterConfig;
@@ -18,16 +18,16 @@ impl Bare {
         Bare { runtime, engine, next: 0 }
     }
 
-    /// A name of the length that ours have, at no place that any host looks at.
+    /// Returns a new key name as long as Strongroom's, under a prefix that no host watches.
     fn name(&mut self, length: usize) -> Vec<u8> {
         self.next += 1;
-        // In no order, as ours.
+        // Scattered, as Strongroom's key names are.
         let mixed = self.next.wrapping_mul(0x9e37_79b9_7f4a_7c15);
         let name = format!("strongroom/bare/{mixed:016x}/");
         format!("{name:x<length$}").into_bytes()
     }
 
-    /// How long a put of a new key takes.
+    /// Measures the latency of putting a new key, with the given name and value lengths.
     pub fn put(&mut self, (name, value): (usize, usize)) -> Duration {
         let key = self.name(name);
         let begun = Instant::now();
@@ -35,7 +35,7 @@ impl Bare {
         begun.elapsed()
     }
 
-    /// New keys per second, in transactions as the sync makes them.
+    /// Measures new keys per second, in transactions like those of replication.
     pub fn stream(&mut self, (name, value): (usize, usize), batch: usize, time: Duration) -> f64 {
         let (begun, mut count) = (Instant::now(), 0);
         while begun.elapsed() < time {
@@ -47,20 +47,20 @@ impl Bare {
         count as f64 / begun.elapsed().as_secs_f64()
     }
 
-    /// How many keys begin with this.
+    /// Counts the keys with this prefix.
     pub fn count(&mut self, prefix: &str) -> usize {
         let range = (prefix.as_bytes(), prefix.as_bytes());
         self.runtime.block_on(self.engine.range(range, 1, 0, 0)).expect("a range").count as usize
     }
 
-    /// The lengths of name and value of the newest key that begins with this.
+    /// Returns the name and value lengths of the newest key with this prefix.
     pub fn size_of_newest(&mut self, prefix: &str) -> (usize, usize) {
         let found = self.runtime.block_on(self.engine.all(prefix.as_bytes())).expect("a range");
         let newest = found.kvs.last().expect("a key");
         (newest.key.len(), newest.value.len())
     }
 
-    /// The first key that begins with this.
+    /// Returns the first key with this prefix.
     pub fn first(&mut self, prefix: &str) -> String {
         let found = self.runtime.block_on(self.engine.all(prefix.as_bytes())).expect("a range");
         String::from_utf8(found.kvs.into_iter().next().expect("a key").key).expect("a name")

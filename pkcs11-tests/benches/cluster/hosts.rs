@@ -1,5 +1,6 @@
-//! Three hosts as slots of one configuration: A founds the cluster, B is a member from the start, C joins when
-//! it is told to. Agents are processes that can be frozen, so that etcd is alone for a while.
+//! The cluster under benchmark: three hosts, as slots of one configuration. A creates the cluster, B is a member from
+//! the start, and C joins on request. The agents are processes that can be paused, so that etcd can be measured without
+//! their load.
 
 use crate::bare::Bare;
 use crate::promises::{Costs, costs_of};
@@ -19,7 +20,7 @@ pub const C: usize = 2;
 
 const LIMIT: Duration = Duration::from_secs(300);
 
-/// What `look` finds, as soon as it does.
+/// Polls `poll` every `pause` until it returns a value. Panics after [`WAIT_TIMEOUT`].
 pub fn soon<T>(what: &str, pause: Duration, mut look: impl FnMut() -> Option<T>) -> T {
     let since = Instant::now();
     loop {
@@ -87,7 +88,7 @@ impl Hosts {
         self.folder.path().join(format!("{durability}.toml"))
     }
 
-    /// With durability `local`: it makes what the module is to send.
+    /// Builds a `strongroom` command with durability `local`, so that its changes stay queued for the module to send.
     fn command(&self, host: usize, words: &[&str]) -> Command {
         let mut command = Command::new(&self.tool);
         command
@@ -106,7 +107,8 @@ impl Hosts {
         String::from_utf8(output.stdout).expect("text")
     }
 
-    /// A host joins: how long it took from the approval to having everything, and the most memory.
+    /// Joins a host to the cluster. Returns the time from approval to full replication, and the process's resource
+    /// usage.
     pub fn join(&self, host: usize) -> (Duration, Costs) {
         let mut join = self.command(host, &["cluster", "join", "--name", &format!("host-{host}")]);
         join.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
@@ -133,14 +135,14 @@ impl Hosts {
         (time, costs.expect("it ran"))
     }
 
-    /// Answers when the agent is connected and has everything.
+    /// Starts a host's agent, and waits until it is connected and in sync.
     pub fn start_agent(&mut self, host: usize) {
         let log = std::fs::File::create(self.folder.path().join(format!("agent-{host}.log"))).expect("log");
         self.agents[host] = Some(self.command(host, &["agent"]).stderr(log).spawn().expect("agent"));
         soon("the agent is connected", Duration::from_millis(2), || self.is_connected(host).then_some(()));
     }
 
-    /// Answers at once.
+    /// Starts a host's agent without waiting.
     pub fn begin_agent(&mut self, host: usize) {
         let log = std::fs::File::create(self.folder.path().join(format!("agent-{host}.log"))).expect("log");
         self.agents[host] = Some(self.command(host, &["agent"]).stderr(log).spawn().expect("agent"));
@@ -177,7 +179,7 @@ impl Hosts {
         assert!(agent.wait().expect("agent").success());
     }
 
-    /// Makes so many records on A, half of them private keys, in the file alone.
+    /// Creates `records` records on A, half of them private keys, in the local file only.
     pub fn make_records(&self, records: usize, name: &str) {
         let folder = self.folder.path().join(name);
         std::fs::create_dir(&folder).expect("folder");
@@ -190,14 +192,14 @@ impl Hosts {
         self.strongroom(A, &["key", "import", "pem", folder.to_str().expect("path")]);
     }
 
-    /// Where the records of the token lie in etcd.
+    /// Returns the etcd prefix of the token's records.
     pub fn records(&mut self) -> String {
-        // No other names have so early letters but those of the token itself.
+        // Reads the token's ID from the first status key.
         let token: String = self.bare.first("strongroom/status/");
         format!("strongroom/{}/r/", token.split('/').nth(2).expect("a token"))
     }
 
-    /// A session on a host with the user.
+    /// Opens a session on a host, and logs the user in.
     pub fn user(&self, host: usize) -> CK_SESSION_HANDLE {
         let mut session = 0;
         let opened =
@@ -207,7 +209,7 @@ impl Hosts {
         session
     }
 
-    /// Whether two hosts hold the same, by the digest of everything.
+    /// Waits until this host and A hold the same data, by comparing their digests.
     pub fn are_the_same(&self, host: usize) {
         soon("both hold the same", Duration::from_millis(200), || {
             let said = [A, host].map(|host| {
@@ -230,7 +232,7 @@ impl Drop for Hosts {
     }
 }
 
-/// An Ed25519 key as PKCS#8 in PEM.
+/// Generates an Ed25519 private key, as PKCS#8 in PEM.
 fn pem(random: &mut impl std::io::Read) -> String {
     let mut seed = [0; 32];
     random.read_exact(&mut seed).expect("random");
@@ -238,7 +240,7 @@ fn pem(random: &mut impl std::io::Read) -> String {
     format!("-----BEGIN PRIVATE KEY-----\n{}\n-----END PRIVATE KEY-----\n", base64(&der))
 }
 
-/// Of a multiple of three bytes.
+/// Encodes as Base64. The length must be a multiple of three.
 fn base64(bytes: &[u8]) -> String {
     const LETTERS: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
     let four = |part: &[u8]| {

@@ -1,8 +1,9 @@
-//! What benchmarks of running services measure, against what is promised.
+//! Helpers for benchmarks of running services: checks against performance targets, resource usage of processes, and
+//! percentiles.
 
 use std::time::Duration;
 
-/// What was measured against what was promised.
+/// Compares measurements with performance targets, and counts the missed ones.
 #[derive(Default)]
 pub struct Promises {
     pub broken: usize,
@@ -26,16 +27,16 @@ impl Promises {
     }
 }
 
-/// The machine's load in the last minute.
+/// Returns the one-minute load average.
 pub fn load() -> String {
     std::fs::read_to_string("/proc/loadavg").unwrap_or_default().split(' ').take(1).collect()
 }
 
-/// A process of the `strongroom` command whose costs are of interest.
+/// The resource usage of a `strongroom` process.
 pub struct Costs {
-    /// Most resident memory so far, in MiB.
+    /// Peak resident memory so far, in MiB.
     pub memory: f64,
-    /// The processor time of all threads.
+    /// The CPU time of all threads.
     pub processor: Duration,
 }
 
@@ -44,7 +45,7 @@ pub fn costs_of(pid: u32) -> Option<Costs> {
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"))?;
     let kibibytes: f64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // After the name, in parentheses, come numbers: the 12th and 13th are ticks of user and system.
+    // The 12th and 13th fields after the parenthesised name are the user and system ticks.
     let fields: Vec<&str> = stat.rsplit_once(") ")?.1.split(' ').collect();
     let ticks: u64 = fields.get(11)?.parse::<u64>().ok()? + fields.get(12)?.parse::<u64>().ok()?;
     Some(Costs { memory: kibibytes / 1024.0, processor: Duration::from_millis(ticks * 10) })
@@ -54,7 +55,7 @@ pub fn milliseconds(time: Duration) -> f64 {
     time.as_secs_f64() * 1e3
 }
 
-/// The time that such a share of all is not longer than, in milliseconds.
+/// Returns the given percentile of the times, in milliseconds.
 pub fn share(times: &mut [Duration], of_hundred: usize) -> f64 {
     times.sort();
     milliseconds(times[(times.len() * of_hundred / 100).min(times.len() - 1)])

@@ -1,4 +1,5 @@
-//! A token in a folder, used only through the `strongroom` command, with `openssl` beside it.
+//! A fixture for CLI tests: a token in a temporary directory, with helpers that run `strongroom`, `openssl` and
+//! `pkcs11-tool` there.
 
 // Each test uses only a part of this.
 #![allow(dead_code)]
@@ -13,7 +14,7 @@ pub struct Vault {
     folder: tempfile::TempDir,
 }
 
-/// The output of a command that must succeed.
+/// Asserts that a command succeeded, and returns its standard output.
 fn good(what: &str, ran: Output) -> Vec<u8> {
     let said = [&ran.stdout[..], &ran.stderr].concat();
     assert!(ran.status.success(), "{what}: {}", String::from_utf8_lossy(&said));
@@ -21,7 +22,7 @@ fn good(what: &str, ran: Output) -> Vec<u8> {
 }
 
 impl Vault {
-    /// A token with an officer, the acting user `user`, and the users alice and bob.
+    /// Creates a token with an officer, the default user `user`, and the users alice and bob.
     pub fn new() -> Vault {
         let vault = Vault { folder: tempfile::tempdir().expect("temporary folder") };
         vault.configure("");
@@ -32,7 +33,7 @@ impl Vault {
         vault
     }
 
-    /// Replaces the configuration by the usual one with this line for the slot.
+    /// Rewrites the default configuration, with this extra line in the slot's table.
     pub fn configure(&self, line: &str) {
         let slot = format!("[[slot]]\npath = \"token.db\"\n{line}\n");
         self.write("strongroom.toml", slot + "[slot.kdf]\nmemory_kib = 8192\npasses = 1\n");
@@ -46,7 +47,8 @@ impl Vault {
         self.folder.path()
     }
 
-    /// The command in this folder. Its environment has the passwords of the users and of key files.
+    /// Builds a `strongroom` command that runs in this directory. Its environment has the passwords of the users and of
+    /// key files.
     pub fn command<S: AsRef<OsStr>>(&self, words: &[S]) -> Command {
         let mut command =
             Command::new(tool_path().canonicalize().expect("the strongroom command: build it first"));
@@ -71,7 +73,7 @@ impl Vault {
         String::from_utf8(said).expect("text").trim_end().to_owned()
     }
 
-    /// Runs commands of a page in a shell in this folder. They must all succeed.
+    /// Runs a bash script in this directory, and returns its standard output. Every command in it must succeed.
     pub fn plays(&self, commands: &str) -> String {
         let own = self.command::<&str>(&[]);
         let tool = Path::new(own.get_program()).parent().expect("its folder").to_owned();
@@ -83,7 +85,7 @@ impl Vault {
         String::from_utf8_lossy(&good(commands, shell.output().expect("bash"))).into_owned()
     }
 
-    /// The output of a command that must fail with this exit code.
+    /// Runs a command that must fail with this exit code, and returns its standard output and error.
     pub fn refused(&self, code: i32, words: &[&str]) -> String {
         let ran = self.run(words);
         let said = String::from_utf8_lossy(&[&ran.stdout[..], &ran.stderr].concat()).into_owned();
@@ -91,7 +93,7 @@ impl Vault {
         said
     }
 
-    /// The data in a command's JSON.
+    /// Runs a command with `--json`, and returns the `data` field of its output.
     pub fn json(&self, words: &[&str]) -> Json {
         let answer: Json = serde_json::from_str(&self.said(&[words, &["--json"]].concat())).expect("JSON");
         answer["data"].clone()
@@ -109,12 +111,12 @@ impl Vault {
         lines.filter(|line| line["event"] == event).collect()
     }
 
-    /// Runs `openssl` in this folder. Spaces separate its arguments.
+    /// Runs `openssl` in this directory, with space-separated arguments.
     pub fn openssl(&self, words: &str) -> Vec<u8> {
         self.ran("openssl", &words.split(' ').collect::<Vec<_>>())
     }
 
-    /// Runs a program in this folder, and returns its output.
+    /// Runs a program in this directory, and returns its output.
     pub fn ran(&self, program: &str, words: &[&str]) -> Vec<u8> {
         let mut command = Command::new(program);
         let ran = command.args(words).current_dir(self.folder()).stdin(Stdio::null()).output();
@@ -122,7 +124,7 @@ impl Vault {
         good(&format!("{program} {}", words.join(" ")), ran)
     }
 
-    /// Runs `pkcs11-tool` in this folder as the acting user.
+    /// Runs `pkcs11-tool` in this directory as the default user.
     pub fn pkcs11_tool(&self, words: &[&str]) -> String {
         let mut command = Command::new("pkcs11-tool");
         command.arg("--module").arg(module_path().canonicalize().expect("the module"));
@@ -139,7 +141,7 @@ impl Vault {
         std::fs::read(self.path(name)).expect("file")
     }
 
-    /// Checks that openssl verifies a signature by this private key with a public key in PEM.
+    /// Signs with the private key `label`, and checks that openssl verifies the signature with the PEM file `public`.
     pub fn signs(&self, label: &str, mechanism: &str, public: &str) {
         self.write("message", "to be signed");
         let sign = ["crypto", "sign", "-m", mechanism, "--key-label", label, "--data-path", "message"];

@@ -1,4 +1,4 @@
-//! Ciphers, key wrap and MACs.
+//! Runs the Wycheproof vectors for ciphers, key wrap and MACs.
 
 use super::sample::{Count, Sample, offers};
 use crate::published::calls::{crypt, plain, secret, verify};
@@ -71,7 +71,7 @@ pub fn authenticated(count: &mut Count) {
                     assert_eq!(opened.as_deref(), Ok(&test.pt[..]), "{what}");
                     assert_eq!(crypt(true, given, &key, &test.pt), Ok(sealed.clone()), "{what}");
                 }
-                // CloudHSM's mechanism expects the IV in front, always with this length.
+                // CloudHSM's mechanism expects the IV before the ciphertext, and it is always 12 bytes long.
                 if name == aead::TestName::AesGcm && test.nonce.len() == 12 {
                     let whole = [&test.nonce[..], &sealed].concat();
                     let again =
@@ -100,7 +100,7 @@ pub fn unauthenticated(count: &mut Count) {
                 if key_type == CKK_AES_XTS && test.key.len() == 48 {
                     continue;
                 }
-                // In the vectors, the number of a data unit has 8 bytes, the lowest first.
+                // The vectors give the XTS data unit number as 8 little-endian bytes.
                 let mut iv = [0; 16];
                 iv[..test.nonce.len()].copy_from_slice(&test.nonce);
                 let (key, what) = (secret(key_type, &test.key), format!("{name:?} {}", test.tc_id));

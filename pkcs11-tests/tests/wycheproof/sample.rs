@@ -1,5 +1,5 @@
-//! Selects the vectors of a set that run through the C interface, and judges their outcomes. All vectors run through
-//! the mechanisms' rows (`src/model/mechanism/tests/wycheproof.rs`).
+//! Selects the Wycheproof vectors that run through the C interface, and checks their outcomes. The complete sets run
+//! directly against the mechanism table (`src/model/mechanism/tests/wycheproof.rs`).
 
 use cryptoki_sys::*;
 use pkcs11_tests::{Result, call, loosened as fixture};
@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::fmt::Debug;
 use wycheproof::TestResult;
 
-/// Takes the first vector for each outcome and reason.
+/// Selects the first vector for each combination of expected result and flags.
 #[derive(Default)]
 pub struct Sample(BTreeSet<String>);
 
@@ -17,7 +17,7 @@ impl Sample {
     }
 }
 
-/// How many vectors were tested, and how many of them had to be refused.
+/// The number of vectors tested, and the number of negative vectors among them.
 #[derive(Default)]
 pub struct Count(pub usize, pub usize);
 
@@ -39,7 +39,7 @@ pub fn offers(kind: CK_MECHANISM_TYPE) -> bool {
     call!(fixture().module, C_GetMechanismInfo, 0, kind, &mut CK_MECHANISM_INFO::default()) == CKR_OK
 }
 
-/// The first element of DER: its tag, its content, and the bytes after it.
+/// Parses the first DER element. Returns its tag, its content, and the remaining bytes.
 pub fn element(der: &[u8]) -> Option<(u8, &[u8], &[u8])> {
     let (tag, first, rest) = (*der.first()?, *der.get(1)?, der.get(2..)?);
     let (length, rest) = match first {
@@ -51,7 +51,7 @@ pub fn element(der: &[u8]) -> Option<(u8, &[u8], &[u8])> {
     Some((tag, rest.get(..length)?, rest.get(length..)?))
 }
 
-/// The parameters and the point of an elliptic curve's SubjectPublicKeyInfo.
+/// Extracts the curve parameters and the point from an EC SubjectPublicKeyInfo.
 pub fn public_key(der: &[u8]) -> Option<(&[u8], &[u8])> {
     let (_, info, _) = element(der)?;
     let (_, algorithm, rest) = element(info)?;

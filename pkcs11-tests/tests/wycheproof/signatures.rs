@@ -1,4 +1,4 @@
-//! Signatures.
+//! Runs the Wycheproof vectors for signature verification.
 
 use super::sample::{Count, Sample, element, offers, public_key};
 use crate::nist::asymmetric::ec_public;
@@ -10,7 +10,7 @@ use pkcs11_tests::keys::{Attribute, bytes, number, yes};
 use pkcs11_tests::params::with;
 use wycheproof::{ecdsa, eddsa, mldsa_verify, rsa_pkcs1_verify, rsa_pss_verify};
 
-/// Converts a DER signature to r || s; `None` if it is none.
+/// Converts a DER signature to fixed-length r || s. Returns `None` if it is malformed.
 fn fixed(signature: &[u8], length: usize) -> Option<Vec<u8>> {
     let (0x30, pair, []) = element(signature)? else { return None };
     let (2, r, rest) = element(pair)? else { return None };
@@ -35,8 +35,7 @@ pub fn ecdsa(count: &mut Count) {
             for test in group.tests {
                 let der = group.test_type == ecdsa::TestGroupTypeId::Ecdsa;
                 let signature = if der { fixed(&test.sig, length) } else { Some(test.sig.to_vec()) };
-                // Errors that only DER can have do not concern this interface. Short halves are padded, and count like
-                // whole ones.
+                // DER encoding errors do not apply to this interface. A short r or s is padded to full length.
                 let Some(signature) = signature.filter(|signature| signature.len() == 2 * length) else {
                     continue;
                 };
