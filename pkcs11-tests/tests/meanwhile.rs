@@ -1,5 +1,5 @@
-//! Races between threads: one works while another logs in, logs out, closes or forks. And what goes on while the token's
-//! files are away.
+//! Tests races between threads: one runs an operation while another logs in, logs out, closes a session or forks. Also
+//! tests active operations while the token's files are missing.
 
 use cryptoki_sys::*;
 use pkcs11_tests::alone::Alone;
@@ -22,18 +22,19 @@ fn state(module: &Module, session: CK_SESSION_HANDLE) -> CK_STATE {
     info.state
 }
 
-/// The last session closes while a login in it still stretches the PIN. The next session must not be logged in.
+/// The last session is closed while a login on it is still running the password KDF. The next session must not be
+/// logged in.
 #[test]
 fn no_login_outlives_the_last_session() {
     let alone = Alone::new();
-    // Stretching takes much longer than the pause before the session is closed.
+    // Make the KDF take much longer than the pause before the session is closed.
     let config = std::fs::read_to_string(&alone.config).expect("configuration");
     std::fs::write(&alone.config, config.replace("passes = 1", "passes = 60")).expect("configuration");
     let module = &alone.module;
     module.initialize(&alone.config).expect("C_Initialize");
     module.make_token();
     for _ in 0..3 {
-        // Makes the module forget that the PIN was right before: the login would take no time otherwise.
+        // Reinitialise to clear the cached PIN check; otherwise the login would be instant.
         alone.again();
         let session = module.session(RW).expect("session");
         let begins = Barrier::new(2);
@@ -52,7 +53,7 @@ fn no_login_outlives_the_last_session() {
     }
 }
 
-/// One thread begins signatures again and again while another logs out. After the logout, none is running.
+/// One thread repeatedly calls C_SignInit while another logs out. After the logout, no signing operation is active.
 #[test]
 fn no_signature_begins_after_the_logout() {
     let alone = Alone::with_token();
@@ -62,7 +63,7 @@ fn no_signature_begins_after_the_logout() {
     let over = AtomicBool::new(false);
     let keys = Mutex::new([0; 2]);
     let begin = || {
-        // Alternates between two keys, so that each is looked up anew.
+        // Alternate between two keys, so that each is looked up again.
         for round in 0.. {
             if over.load(Ordering::Relaxed) {
                 break;
@@ -74,7 +75,7 @@ fn no_signature_begins_after_the_logout() {
             let _ = call!(module, C_SignInit, session, &mut mechanism, key);
         }
     };
-    // This thread keeps the session's lock busy, so that the other calls often come late.
+    // This thread contends for the session's lock, so that the other calls are often delayed.
     let digest = || {
         let mut data = vec![7; 1 << 16];
         while !over.load(Ordering::Relaxed) {
@@ -110,7 +111,7 @@ fn no_signature_begins_after_the_logout() {
     });
 }
 
-/// Makes a full pipe in the place of the log file. Returns its other end.
+/// Creates a FIFO at the log file's path and fills it. Returns its read end.
 fn full_pipe(path: &Path) -> File {
     let name = std::ffi::CString::new(path.to_str().expect("path")).expect("path");
     // SAFETY: a C string.
@@ -128,7 +129,7 @@ fn begins_in_a_child(alone: &Alone) -> bool {
     Child::start(|| alone.module.initialize(&alone.config).is_ok()).ends_well()
 }
 
-/// One thread waits until its log line is read, while another forks. The child must not wait for that.
+/// One thread is blocked writing a log line while another forks. The child must not block on that.
 #[test]
 fn a_child_is_not_stuck_with_its_parents_log() {
     let alone = Alone::with_token();
@@ -152,11 +153,11 @@ fn a_child_is_not_stuck_with_its_parents_log() {
         while !failed() && Instant::now() < end {
             std::thread::yield_now();
         }
-        // It takes a moment from the counting of the PIN to the log line.
+        // The log line is written shortly after the failure is counted.
         std::thread::sleep(Duration::from_millis(100));
         assert!(!wrong.is_finished(), "the log line was taken");
         let begins = begins_in_a_child(&alone);
-        // Makes room for the parent's own log line.
+        // Drain the pipe, so that the parent can write its log line.
         let mut emptied = reader;
         let _ = std::io::Read::read(&mut emptied, &mut [0; 1 << 16]);
         assert_eq!(wrong.join().expect("login"), Err(CKR_PIN_INCORRECT));
@@ -187,8 +188,8 @@ fn children_are_not_stuck_with_locks_that_threads_wait_for() {
     assert_eq!(stuck, 0);
 }
 
-/// After a fork the module opens the token's files anew. While they are away it begins nothing, and goes on with what it
-/// began. When they are back, the owner ends that, too.
+/// After a fork the module reopens the token's files. While they are missing, no new operation starts, but active ones
+/// continue. Once they are back, suspending the key ends those too.
 #[test]
 fn what_has_begun_goes_on_without_the_files() {
     let alone = Alone::with_token();

@@ -1,8 +1,8 @@
-//! What a core dump of a program with the module would contain: neither the PIN nor any key, both while keys are in
-//! use and afterwards.
+//! Tests that a core dump of a process using the module would contain neither the PIN nor any key, both while the keys
+//! are in use and afterwards.
 //!
-//! Another process uses the module, and masks its own copies of the secrets. Then it reads its own memory: every
-//! mapping that the kernel would write into a dump.
+//! A child process uses the module, and masks its own copies of the secrets. It then scans its own memory: every
+//! mapping that the kernel would write to a dump.
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{P256, bytes, no, number, yes};
@@ -41,7 +41,7 @@ impl Masked {
         self.bytes.iter().map(|byte| black_box(*byte) ^ MASK).collect()
     }
 
-    /// Whether the first 16 bytes of the secret are at this place, in either byte order.
+    /// Whether `memory` starts with the first 16 bytes of the secret, in either byte order.
     fn is_at(&self, place: &[u8]) -> bool {
         let part = &self.bytes[..self.bytes.len().min(16)];
         let Some(place) = place.get(..part.len()) else { return false };
@@ -68,10 +68,11 @@ fn dumped() -> Vec<(usize, usize, String)> {
     found
 }
 
-/// Memory for the search that no dump contains. Otherwise each search would find the copies of the last one.
+/// Allocates a scan buffer that is excluded from dumps. Otherwise each scan would find the copies made by the previous
+/// one.
 fn apart(length: usize) -> &'static mut [u8] {
     let (protection, flags) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
-    // SAFETY: a mapping of its own, never given back.
+    // SAFETY: a fresh anonymous mapping, which is never unmapped.
     unsafe {
         let start = libc::mmap(null_mut(), length, protection, flags, -1, 0);
         assert!(start != libc::MAP_FAILED && libc::madvise(start, length, libc::MADV_DONTDUMP) == 0);
@@ -207,7 +208,7 @@ fn role_host() {
         }
     };
     use_all();
-    // The stack of a second thread, which waits until the end, is searched too.
+    // The stack of a second thread, which stays alive until the end, is scanned too.
     std::thread::scope(|scope| {
         let (used, uses) = mpsc::channel();
         let (searched, end) = mpsc::channel::<()>();
@@ -223,7 +224,8 @@ fn role_host() {
     println!("searched");
 }
 
-/// Reports what a dump would hold now, and what after C_Finalize. Also checks that the search can find something.
+/// Prints the secrets that a dump would contain now, and after C_Finalize. Also checks that the scan finds a planted
+/// value.
 fn search(module: &Module, secrets: &[Masked]) {
     let witness = masked("the witness", &mut b"a text that is there for sure".map(|byte| byte));
     let plain = black_box(witness.plain());

@@ -1,5 +1,5 @@
-//! Message-based functions. The functions without messages accept their results. Also: tags beside the ciphertext,
-//! nonces that the token makes, messages whole and in parts, and which calls end which operation.
+//! Tests the message-based functions: agreement with the ordinary functions, detached tags, token-generated nonces,
+//! single-part and multi-part messages, and which calls end which operation.
 
 #[path = "messages/calls.rs"]
 mod calls;
@@ -113,8 +113,8 @@ fn forgeries() {
     check(call!(module, C_CloseSession, session)).expect("close");
 }
 
-/// Nonces that the token makes never repeat. They are written back, and the fixed part stays. Parameters that would
-/// cause a repeat, or leave too few random bits, are refused.
+/// Token-generated nonces never repeat, are written back to the caller, and keep their fixed prefix. Parameters that
+/// would cause a repeat, or leave too few random bits, are rejected.
 #[test]
 fn nonces() {
     let (module, session) = (&fixture().module, fixture().open());

@@ -9,7 +9,7 @@ use std::ptr::null_mut;
 const ML_DSA: [(CK_ULONG, usize, usize, usize); 3] =
     [(CKP_ML_DSA_44, 1312, 2560, 2420), (CKP_ML_DSA_65, 1952, 4032, 3309), (CKP_ML_DSA_87, 2592, 4896, 4627)];
 
-/// A mechanism with its parameter, which the caller keeps.
+/// Builds a mechanism that points to `parameter`, which the caller must keep alive.
 fn with<T>(kind: CK_MECHANISM_TYPE, parameter: &mut T) -> CK_MECHANISM {
     CK_MECHANISM {
         mechanism: kind,
@@ -59,7 +59,7 @@ fn verify(
     check(call!(module, C_Verify, session, data, size, signature, length))
 }
 
-/// A key pair whose private half can be read.
+/// Generates a key pair whose private key can be read.
 fn open_pair(session: CK_SESSION_HANDLE, kind: CK_MECHANISM_TYPE, set: CK_ULONG) -> Pair {
     let open = [no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE)];
     fixture().module.generate_pair(session, kind, &[number(CKA_PARAMETER_SET, set)], &open).expect("pair")
@@ -270,7 +270,7 @@ fn token_keys_work_in_another_process() {
     strongroom(&["verify", "--signature-path"]);
 }
 
-/// Keys in files of other programs: PKCS#8 with only a seed, from Project Wycheproof.
+/// Imports key files from other software: seed-only PKCS#8, from Project Wycheproof.
 #[test]
 fn keys_of_files_are_imported() {
     use wycheproof::mldsa_sign::{TestName, TestSet};

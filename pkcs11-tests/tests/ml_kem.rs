@@ -1,4 +1,4 @@
-//! ML-KEM through the C interface: sizes, shared secrets, refusals, imposed templates, new versions.
+//! Tests ML-KEM through the C interface: sizes, shared secrets, errors, encapsulation templates and key rotation.
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{Attribute, Pair, bytes, no, number, template, yes};
@@ -9,7 +9,7 @@ fn bare(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
     CK_MECHANISM { mechanism: kind, pParameter: null_mut(), ulParameterLen: 0 }
 }
 
-/// A key pair whose private half can be read.
+/// Generates a key pair whose private key can be read.
 fn open_pair(session: CK_SESSION_HANDLE, kind: CK_MECHANISM_TYPE, set: CK_ULONG) -> Pair {
     let open = [no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE)];
     fixture().module.generate_pair(session, kind, &[number(CKA_PARAMETER_SET, set)], &open).expect("pair")
@@ -79,7 +79,7 @@ fn encapsulation_refuses_and_makes_nothing() {
         call!(module, C_EncapsulateKey, session, mechanism, public, start, 1, out, length, key)
     };
     let (mut out, mut length, mut key) = ([0; 2000], 0, 0);
-    // A length query, a short buffer, and no place for the handle: none of them makes a key.
+    // A length query, a short buffer and a NULL handle pointer each create no key.
     assert_eq!(encapsulate(CKM_ML_KEM, pair.public, null_mut(), &mut length, null_mut()), CKR_OK);
     assert_eq!(length, 1088);
     let (start, mut short) = (out.as_mut_ptr(), 1087);
@@ -157,7 +157,7 @@ fn templates_are_imposed() {
     assert_eq!(refused, Err(CKR_TEMPLATE_INCONSISTENT));
 }
 
-/// `strongroom` makes a new version of a key pair. The replaced version can still decapsulate, but makes nothing new.
+/// After `strongroom key rotate`, the retired version can still decapsulate, but cannot encapsulate.
 #[test]
 fn a_pair_gets_a_new_version() {
     let at = fixture();

@@ -1,5 +1,5 @@
-//! Names and passwords of every odd kind, through the module and the `strongroom` command. Return codes and messages
-//! are right, and nothing is stored in part.
+//! Tests unusual user names, labels and passwords, through the module and the CLI. Return codes and messages are
+//! correct, and nothing is partially stored.
 
 use cryptoki_sys::*;
 use pkcs11_tests::alone::Alone;
@@ -24,12 +24,12 @@ const REFUSED: &[&str] = &[
     "a\tb",
     "a\u{7f}b",
     "a\u{1b}[2Jb",
-    "caf\u{e9}",      // one form of é
-    "cafe\u{301}",    // and its twin
+    "caf\u{e9}",      // precomposed é
+    "cafe\u{301}",    // decomposed é
     "\u{430}lice",    // a Cyrillic a
-    "a\u{202e}ecila", // turns the direction of writing
-    "alice\u{200b}",  // not to be seen
-    "\u{ff41}lice",   // a wide a
+    "a\u{202e}ecila", // right-to-left override
+    "alice\u{200b}",  // zero-width space
+    "\u{ff41}lice",   // fullwidth a
     "\u{1f600}",
     "\u{fb01}sh",
     "stra\u{df}e",
@@ -91,7 +91,7 @@ fn odd_names_are_refused_everywhere() {
                 "{name:?}"
             );
         }
-        // This is nobody's name, so the whole text is the default user's password.
+        // The prefix is not a user's name, so the whole text is the default user's password.
         let pin = [name.as_bytes(), b":pass-word"].concat();
         if pin.len() <= 255 {
             module.login(session, CKU_SO, SO_PIN).expect("SO login");
@@ -119,7 +119,7 @@ fn odd_names_are_refused_everywhere() {
     assert!(run(&at, &["verify"]).status.success());
 }
 
-/// Programs give keys labels that nobody can type, and of any length.
+/// Applications may give keys labels that cannot be typed, and labels of any length.
 #[test]
 fn odd_labels_of_keys_can_be_named_and_shown() {
     let at = Alone::with_token();
@@ -232,7 +232,7 @@ fn odd_passwords_work_or_are_refused_whole() {
         assert_eq!(module.login_user(session, CKU_USER, b"user", &present), Ok(()), "{shown:?}");
         check(call!(module, C_Logout, session)).expect("logout");
         if !fine {
-            // Such a password counts as a wrong one unless it is empty, and the next right one ends the count.
+            // Such a password counts as a failed login unless it is empty. The next successful login resets the count.
             assert_eq!(login(&password), Err(CKR_PIN_INCORRECT), "{shown:?}");
             assert_eq!(module.login_user(session, CKU_USER, b"user", &password), Err(CKR_PIN_INCORRECT));
             assert_eq!(at.flags() & CKF_USER_PIN_COUNT_LOW == 0, password.is_empty(), "{shown:?}");
@@ -275,8 +275,8 @@ fn odd_passwords_by_the_command() {
             assert!(!names(&at).contains(&name));
             continue;
         }
-        // The same file opens the token, and so do the same bytes through the module. Newlines at the end of a file
-        // are not part of the password.
+        // The same file logs in through the CLI, and the same bytes log in through the module. Trailing newlines in a
+        // file are not part of the password.
         let listed = with(&["key", "list", "--user", &name], "--password-file", &file);
         assert!(listed.status.success(), "{password:?}: {listed:?}");
         let end = password.iter().rposition(|byte| !b"\r\n".contains(byte)).map_or(0, |last| last + 1);

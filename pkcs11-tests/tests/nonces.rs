@@ -1,5 +1,5 @@
-//! The nonces that the token makes for one key never repeat: before and after a restart, in parent and child, and in
-//! processes and threads that work at once. Each way to ask the token for a nonce is tested.
+//! Tests that the nonces which the token generates for a key never repeat: across restarts, across forks, and in
+//! concurrent processes and threads. Every API that generates a nonce is covered.
 
 use cryptoki_sys::*;
 use pkcs11_tests::alone::Alone;
@@ -15,7 +15,7 @@ use std::ptr::{from_mut, null_mut};
 
 type Nonce = [u8; 12];
 
-/// How many nonces one round makes in each way; those for wrapped keys are a tenth of that.
+/// The number of nonces that one batch generates with each encryption API. Each wrapping API generates a tenth as many.
 const EACH: usize = 200;
 
 /// A session that uses the key.
@@ -42,7 +42,7 @@ impl<'a> Maker<'a> {
         out
     }
 
-    /// With `token_ivs`, the nonce is written in the place of zeros.
+    /// With `token_ivs`, the generated nonce overwrites an all-zero IV.
     fn written_back(&self) -> Nonce {
         let mut iv = [0; 12];
         let (place, none) = (iv.as_mut_ptr(), null_mut());
@@ -87,7 +87,7 @@ impl<'a> Maker<'a> {
         nonce
     }
 
-    /// C_EncryptMessage, in a message-based operation of its own.
+    /// Generates a nonce with C_EncryptMessage, in a separate message-based operation.
     fn message(&self, generator: CK_GENERATOR_FUNCTION) -> Nonce {
         let (module, session) = (self.module, self.session);
         let mut plain = CK_MECHANISM { mechanism: CKM_AES_GCM, pParameter: null_mut(), ulParameterLen: 0 };
@@ -102,7 +102,7 @@ impl<'a> Maker<'a> {
         nonce
     }
 
-    /// C_WrapKeyAuthenticated.
+    /// Generates a nonce with C_WrapKeyAuthenticated.
     fn wrapped(&self) -> Nonce {
         Self::of_message(CKG_GENERATE, |with| {
             let (mut out, mut length, none, key) = ([0; 64], 64, null_mut(), self.key);
@@ -164,7 +164,7 @@ fn token() -> Alone {
     at
 }
 
-/// A role: `make FILE` writes nonces into the file.
+/// Child process: `make FILE` writes nonces to the file.
 #[test]
 #[ignore = "a role of the test below"]
 fn role_maker() {

@@ -1,4 +1,5 @@
-//! Objects through the C interface: made, read, found, changed, copied, destroyed; tables and bad input.
+//! Tests object management through the C interface (create, read, find, modify, copy, destroy), the function tables,
+//! and invalid input.
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{P256, bytes, no, number, template, yes};
@@ -224,7 +225,7 @@ fn objects_are_found_changed_copied_and_destroyed() {
     }
 }
 
-/// Programs of AWS CloudHSM count the matches before they make room for the handles.
+/// Applications written for AWS CloudHSM count the matches before they allocate a buffer for the handles.
 #[test]
 fn matches_are_counted_without_being_taken() {
     let (at, session) = (fixture(), fixture().open());
@@ -338,8 +339,8 @@ fn nothing_gets_looser_by_copying_or_guessing() {
     assert_eq!(set(open, bytes(CKA_CHECK_VALUE, b"abc")), Err(CKR_ATTRIBUTE_READ_ONLY));
 }
 
-/// Some programs log in for the signature before they ask for it, others when they hear that the login is missing. Of
-/// those, some begin anew and some go on.
+/// Some applications do the context-specific login before C_Sign, others only after CKR_USER_NOT_LOGGED_IN. Of the
+/// latter, some restart the operation and some continue it.
 #[test]
 fn a_context_login_comes_before_or_after_the_refusal() {
     let (at, session) = (fixture(), fixture().open());

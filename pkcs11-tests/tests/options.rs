@@ -1,7 +1,8 @@
-//! Two rules for every command that `--help` lists: no option is accepted and ignored, and output is valid input.
+//! Checks two rules for every command that `--help` lists: no option is silently ignored, and printed values are valid
+//! input.
 //!
-//! `options/cases.txt` has a case for each command and option, and explains its notation. A new command or option without a
-//! case fails [`every_command_and_option_has_a_case`].
+//! `options/cases.txt` has a case for each command and option, and explains its notation. A new command or option
+//! without a case fails [`every_command_and_option_has_a_case`].
 
 #[path = "options/advice.rs"]
 mod advice;
@@ -88,7 +89,7 @@ struct Checker<'a> {
     case: &'a Case,
     start: Sandbox,
     faults: Vec<String>,
-    /// The command lines that the runs printed.
+    /// The command lines that the runs suggested in their output.
     advice: BTreeSet<String>,
 }
 
@@ -172,9 +173,9 @@ impl<'a> Checker<'a> {
         self.expect(holds && !is_mistyped, words, expectation, &run);
     }
 
-    /// Each global option must act where the command has a use for it. Elsewhere it must do no harm: wrapper scripts pass the
-    /// same options to every command. --role and the file descriptors take the same path as --user and the password files, and
-    /// have cases of their own.
+    /// Each global option must take effect where the command uses it, and be harmless elsewhere, because wrapper
+    /// scripts pass the same options to every command. `--role` and the file descriptor options share their code with
+    /// `--user` and the password files, and have separate cases.
     fn check_global_options(&mut self, baseline: &Run) {
         let Case { line, prefix, needs, has_no_json, .. } = self.case;
         let mut harmless = String::new();

@@ -1,5 +1,5 @@
-//! Problems that users have with other tokens, one named test each: objects, keys and parameters. `pains_logins.rs`
-//! has logins, slots and initialisation.
+//! Regression tests for known problems with other tokens, concerning objects, keys and parameters. `pains_logins.rs`
+//! covers logins, slots and initialisation.
 
 use cryptoki_sys::*;
 use pkcs11_tests::forked::Child;
@@ -95,7 +95,8 @@ fn notify_and_application_pointers_accepted() {
     assert_eq!((call!(at.module, C_CloseSession, session), application), (CKR_OK, 0));
 }
 
-/// smallstep, pkcs11-provider and others compute with the limits: -1 means "no answer", 0 "no limit".
+/// smallstep, pkcs11-provider and others do arithmetic on the limits, where -1 means "unavailable" and 0 means
+/// "unlimited".
 #[test]
 fn session_limits_say_unlimited_not_minus_one() {
     let at = fixture();
@@ -127,7 +128,7 @@ fn keytool_copies_a_session_key_to_the_token() {
     at.module.destroy(session, copy).expect("destroy");
 }
 
-/// Engines and providers need the public half. On other tokens it is lost together with its object.
+/// Engines and providers need the public key. On other tokens it is lost when the public key object is destroyed.
 #[test]
 fn private_key_knows_its_public_part() {
     let (at, session) = start();
@@ -198,8 +199,8 @@ fn mechanisms_fit_java() {
         assert_eq!(call!(at.module, C_GetMechanismInfo, 0, kind, &mut info), CKR_OK);
         assert!(u32::try_from(kind).is_ok(), "{kind:#x}");
         assert!(i32::try_from(info.ulMaxKeySize).is_ok(), "{kind:#x}");
-        // Java does not know HSS. No software signs with it, because a key restored from an older copy would sign
-        // twice.
+        // Java does not know HSS. It is verify-only, because a stateful key restored from an older copy would reuse a
+        // one-time signature.
         let signs = info.flags & CKF_SIGN != 0 || kind == CKM_HSS;
         assert!(info.flags & CKF_VERIFY == 0 || signs, "{kind:#x} is legacy to Java");
     }

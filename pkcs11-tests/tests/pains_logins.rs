@@ -1,5 +1,5 @@
-//! Problems that users have with other tokens, one named test each: logins, slots and initialisation. The tests run
-//! one after the other, and each has the module for itself.
+//! Regression tests for known problems with other tokens, concerning logins, slots and initialisation. The tests run
+//! one at a time, each with exclusive use of the module.
 
 use cryptoki_sys::*;
 use pkcs11_tests::alone::Alone;
@@ -9,7 +9,7 @@ use std::os::raw::c_void;
 use std::path::{Path, PathBuf};
 use std::ptr::null_mut;
 
-/// Whether `work` stretched a password: that takes 8 MiB here, so the peak of memory shows it.
+/// Whether `work` ran the password KDF. The KDF takes 8 MiB here, which shows in the peak memory.
 fn stretches(work: impl FnOnce()) -> bool {
     let status = |name: &str| {
         let status = std::fs::read_to_string("/proc/self/status").expect("status");
@@ -85,7 +85,7 @@ fn certificate_readable_without_login() {
     assert_eq!(at.module.find(session, &friendly).map(|found| found.len()), Ok(1));
 }
 
-/// How many threads have this one's name: the test's own, and those that it started.
+/// Counts the threads that have this thread's name: the test's own, and those that it spawned.
 fn threads() -> usize {
     let name = |task: PathBuf| std::fs::read_to_string(task.join("comm")).unwrap_or_default();
     let own = name("/proc/thread-self".into());
@@ -141,7 +141,7 @@ fn two_slots(folder: &Path) -> PathBuf {
     path
 }
 
-/// SoftHSM2 moves a token to a new slot when it is initialised, and shows one more slot that nobody asked for.
+/// SoftHSM2 moves a token to a new slot when it is initialised, and adds an extra empty slot.
 #[test]
 fn slot_numbers_never_move() {
     let at = Alone::new();
@@ -159,7 +159,7 @@ fn slot_numbers_never_move() {
     assert_eq!(info.label, label);
 }
 
-/// A program whose configuration cannot be read gets an error, and not another token.
+/// An unreadable configuration causes an error, not a fallback to another token.
 #[test]
 fn unreadable_configuration_is_an_error() {
     let at = Alone::new();

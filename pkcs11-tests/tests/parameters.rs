@@ -1,6 +1,7 @@
-//! Spoiled parameters of every mechanism, passed to every function that takes a mechanism. The return code must be a
-//! permitted one, and nothing may crash. The calls run in another process, so that a crash is noticed and its case can
-//! be named. `ci/fuzz` runs them for long. PARAMETERS_SECONDS sets how long, PARAMETERS_SEED which cases.
+//! Fuzzes mechanism parameters: passes malformed parameters of every mechanism to every function that takes a
+//! mechanism. The return code must be a permitted one, and nothing may crash. The calls run in a child process, so that
+//! a crash is detected and its case can be reported. `ci/fuzz` runs this for longer. `PARAMETERS_SECONDS` sets the
+//! duration, and `PARAMETERS_SEED` the random seed.
 
 mod parameters {
     pub mod calls;
@@ -45,7 +46,7 @@ fn spoiled_parameters_get_the_right_code() {
     assert!(text.contains("cases"), "nothing ran: {text}");
 }
 
-/// The mechanisms, each with a good parameter. `secret` is a key for those that join two.
+/// Returns every mechanism with a valid parameter. `secret` is the second key for mechanisms that combine two.
 fn mechanisms(secret: CK_OBJECT_HANDLE) -> Vec<(CK_MECHANISM_TYPE, Image)> {
     let (module, mut count) = (&fixture().module, 0);
     assert_eq!(call!(module, C_GetMechanismList, 0, null_mut(), &mut count), CKR_OK);
@@ -59,7 +60,7 @@ fn mechanisms(secret: CK_OBJECT_HANDLE) -> Vec<(CK_MECHANISM_TYPE, Image)> {
     kinds.into_iter().map(|kind| (kind, Image::of(&good(kind)))).collect()
 }
 
-/// Spoils the parameter for this case, and lays it out in the region.
+/// Mutates a valid parameter at random, and writes it into the region.
 fn spoiled(good: &Image, region: &mut Region, kind: CK_MECHANISM_TYPE, chance: &mut Chance) -> CK_MECHANISM {
     let mut image = good.clone();
     for _ in 0..chance.below(4) {
@@ -67,8 +68,8 @@ fn spoiled(good: &Image, region: &mut Region, kind: CK_MECHANISM_TYPE, chance: &
     }
     image.calm(kind);
     let length = image.length() as CK_ULONG;
-    // The mechanism may have another, longer structure with pointers where this one has numbers. So a size in whole
-    // words must not be larger than this structure.
+    // The mechanism may also accept a longer structure, with pointers where this one has integers. So a size that is a
+    // multiple of the word size must not exceed this structure's.
     let harmless = |size: &CK_ULONG| *size <= length || !size.is_multiple_of(size_of::<usize>() as CK_ULONG);
     let size = match chance.below(8) {
         0 => Some(chance.below(200) as CK_ULONG).filter(harmless).unwrap_or(length),
@@ -80,7 +81,7 @@ fn spoiled(good: &Image, region: &mut Region, kind: CK_MECHANISM_TYPE, chance: &
     CK_MECHANISM { mechanism: kind, pParameter: pointer.cast(), ulParameterLen: size }
 }
 
-/// A mechanism with its good parameter, and a function to call with it.
+/// A fuzz target: a mechanism with a valid parameter, and a function to call with it.
 struct Subject {
     kind: CK_MECHANISM_TYPE,
     good: Image,
@@ -140,7 +141,7 @@ fn storm() {
     assert!(taken > 0 && taken < cases, "{taken} of {cases}");
 }
 
-/// Writes the case down, so that it can be read after a crash.
+/// Records the current case in a file, so that it can be reported after a crash.
 fn write_case(file: &mut std::fs::File, text: &str) {
     use std::os::unix::fs::FileExt;
     file.write_all_at(format!("{text:120}").as_bytes(), 0).expect("case file");

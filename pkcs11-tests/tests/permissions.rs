@@ -1,5 +1,5 @@
-//! The permissions of each role, through the module. Every role tries every operation on objects whose owner shares
-//! them with one user and not with another. The roles are those of AWS CloudHSM.
+//! Tests the access control matrix through the module. Every role tries every operation on objects that their owner
+//! shares with one user and not with another. The roles are those of AWS CloudHSM.
 
 use cryptoki_sys::*;
 use pkcs11_tests::ike::{extended_1, first};
@@ -22,7 +22,7 @@ const ROLES: [(&str, Option<Way>); 5] = [
     ("officer", Some((CKU_SO, SO_PIN))),
 ];
 
-/// The owner's objects, made anew for each question.
+/// The owner's objects, recreated for each check.
 struct Things {
     private: CK_OBJECT_HANDLE,
     public: CK_OBJECT_HANDLE,
@@ -100,7 +100,7 @@ fn wrap(
     if code == CKR_OK { Ok(out) } else { Err(code) }
 }
 
-/// Wraps a key of the asking role under the owner's key, and unwraps it: both use the owner's key.
+/// Wraps a key of the role under test with the owner's key, and unwraps it again.
 fn wrap_with(module: &Module, session: CK_SESSION_HANDLE, with: CK_OBJECT_HANDLE) -> CK_RV {
     let own = module.generate(
         session,
@@ -184,7 +184,8 @@ const NO: CK_RV = CKR_ACTION_PROHIBITED;
 const LOGIN: CK_RV = CKR_USER_NOT_LOGGED_IN;
 const SECRET: CK_RV = CKR_ATTRIBUTE_SENSITIVE;
 
-/// Each operation, with the codes for nobody, owner, sharer, stranger and officer.
+/// Each operation, with the expected codes for the five `ROLES`: not logged in, owner, user with whom the key is
+/// shared, unrelated user and officer.
 #[rustfmt::skip]
 const TABLE: &[(&str, [CK_RV; 5], Question)] = &[
     ("find a private key", [GONE, OK, OK, GONE, GONE], |m, s, t| found(m, s, t.private)),
@@ -213,7 +214,7 @@ const TABLE: &[(&str, [CK_RV; 5], Question)] = &[
     ("wrap it", [NO_KEY, OK, CKR_KEY_NOT_WRAPPABLE, NO_KEY, NO_KEY], |m, s, t| {
         let with = m.create(s, &[number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, CKK_AES), no(CKA_PRIVATE),
             yes(CKA_WRAP), bytes(CKA_VALUE, &[9; 32])]);
-        // An officer uses no secret key at all, not even a public one.
+        // An officer cannot use any secret key, even one with CKA_PRIVATE false.
         match wrap(m, s, with.expect("wrapping key"), t.secret) {
             Err(CKR_KEY_FUNCTION_NOT_PERMITTED) => NO_KEY,
             other => code(other),
@@ -319,7 +320,7 @@ const COMMANDS: &[&[&str]] = &[
     &["crypto", "sign", "-m", "ecdsa-sha256", "--key-label", "thing", "--data", "x"],
 ];
 
-/// Before the token is activated, nobody has a role and no session opens. Only activating it works.
+/// Checks that before the token is activated, no session opens and every command that needs the token fails.
 fn unactivated(module: &Module, config: &Path) {
     for flags in [CKF_SERIAL_SESSION, RW] {
         assert_eq!(module.session(flags), Err(CKR_TOKEN_NOT_RECOGNIZED));
@@ -336,8 +337,8 @@ fn unactivated(module: &Module, config: &Path) {
     assert!(command(config, &["mechanism", "list"]).status.success());
 }
 
-/// The host itself (AU): nobody can log in as it, and no user can have its name. It checks the token's state, which
-/// needs no login.
+/// Checks the appliance user (AU), which is the host's own identity: no one can log in as it, and no user can take its
+/// name. It verifies the token's state, which needs no login.
 fn appliance(module: &Module, session: CK_SESSION_HANDLE, config: &Path) {
     for kind in 3..8 {
         assert_eq!(module.login(session, kind, PIN), Err(CKR_USER_TYPE_INVALID));

@@ -1,4 +1,5 @@
-//! A buffer for a plaintext needs room for the plaintext. How long that is, often only the padding tells.
+//! Tests that a decryption buffer need only be as long as the plaintext, even where that length is known only once the
+//! padding is removed.
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{number, yes};
@@ -6,7 +7,7 @@ use pkcs11_tests::params::{ccm, mechanism};
 use pkcs11_tests::{Fixture, PIN, Result, call, check, loosened};
 use std::ptr::null_mut;
 
-/// What stands in a buffer that nothing was written to.
+/// The fill byte that shows which parts of a buffer were not written.
 const UNTOUCHED: u8 = 0xee;
 
 struct Run {
@@ -16,7 +17,7 @@ struct Run {
     keys: [CK_OBJECT_HANDLE; 2],
 }
 
-/// An input and its length, as C has them.
+/// Splits a slice into the pointer and length that C functions take.
 fn given(data: &[u8]) -> (*mut CK_BYTE, CK_ULONG) {
     (data.as_ptr().cast_mut(), data.len() as CK_ULONG)
 }
@@ -35,8 +36,8 @@ impl Run {
         check(call!(self.at.module, C_DecryptInit, self.session, kind, self.keys[1])).expect("C_DecryptInit");
     }
 
-    /// The last call of a decryption, with room for `room` bytes: the code, the length it says, and the memory, of which
-    /// some lies behind the room. Without `sealed`, C_DecryptFinal.
+    /// Calls C_Decrypt, or C_DecryptFinal if `sealed` is `None`, with a buffer of `capacity` bytes. Returns the code,
+    /// the reported length, and the buffer followed by guard bytes.
     fn open(&self, sealed: Option<&[u8]>, room: usize) -> (CK_RV, usize, Vec<u8>) {
         let (module, mut memory, mut length) = (&self.at.module, vec![UNTOUCHED; 600], room as CK_ULONG);
         let out = memory.as_mut_ptr();
@@ -47,7 +48,7 @@ impl Run {
         (code, length as usize, memory)
     }
 
-    /// The end of a decryption gives `plain`, and needs room for that and not for more.
+    /// Checks that the last call of a decryption returns `plain`, and needs a buffer of exactly that length.
     fn fits(&self, sealed: Option<&[u8]>, plain: &[u8], name: &str) {
         for room in [0, plain.len() / 2, plain.len().saturating_sub(1)] {
             if room < plain.len() {
@@ -62,7 +63,7 @@ impl Run {
         assert!(memory[length..].iter().all(|byte| *byte == UNTOUCHED), "{name}: behind the buffer");
     }
 
-    /// Decrypts what was encrypted, in one call and in parts.
+    /// Checks both single-part and multi-part decryption.
     fn both_ways(&self, kind: &mut CK_MECHANISM, sealed: &[u8], plain: &[u8]) {
         let name = format!("{:#x} of {} bytes", kind.mechanism, plain.len());
         let (module, (data, size)) = (&self.at.module, given(sealed));
@@ -72,7 +73,7 @@ impl Run {
         assert!(longest as usize >= plain.len(), "{name}");
         self.fits(Some(sealed), plain, &name);
         self.begin(kind);
-        // A program may go on in parts after a buffer that was too small.
+        // After CKR_BUFFER_TOO_SMALL, an application may switch to multi-part calls.
         assert_eq!(self.open(Some(sealed), plain.len() - 1).0, CKR_BUFFER_TOO_SMALL, "{name}");
         let (mut first, mut length) = (vec![0; 600], 600);
         check(call!(module, C_DecryptUpdate, self.session, data, size, first.as_mut_ptr(), &mut length))
@@ -117,7 +118,7 @@ fn a_buffer_for_a_plaintext_may_just_fit() {
     run.both_ways(&mut ccm(5), &sealed, b"plain");
 }
 
-/// Otherwise one password would tell the lengths of many plaintexts.
+/// Otherwise a single context-specific login would reveal the lengths of many plaintexts.
 #[test]
 fn a_password_for_one_use_tells_one_length() {
     // One configuration for this process.

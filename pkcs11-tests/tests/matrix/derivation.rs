@@ -1,5 +1,5 @@
-//! The matrix's part on derivation: the same input gives the same key, another input gives another, and bad ones are
-//! refused.
+//! Key derivation checks of the mechanism matrix: the same input gives the same key, a different input gives a
+//! different key, and invalid inputs are rejected.
 
 use crate::Bench;
 use cryptoki_sys::*;
@@ -131,7 +131,7 @@ impl Bench {
         }
     }
 
-    /// A public key that is made from a private key is the same as that of the pair.
+    /// Checks that the public key derived from a private key equals the pair's public key.
     fn makes_public_keys(&self, kind: CK_MECHANISM_TYPE) {
         let (module, session) = (&self.at.module, self.session);
         let ml_kem = module.of_set(session, CKM_ML_KEM_KEY_PAIR_GEN, CKP_ML_KEM_512);
@@ -183,7 +183,8 @@ impl Bench {
         self.refuses_to_derive(kind);
     }
 
-    /// Joined keys have the value that the standard describes, and are no less protected than their parts.
+    /// Checks concatenation, XOR and extraction: the derived key has the value that the standard specifies, and is no
+    /// less protected than its inputs.
     fn joins(&self, kind: CK_MECHANISM_TYPE, with: CK_MECHANISM) {
         let (module, session) = (&self.at.module, self.session);
         let value: Vec<u8> = (0..32u8).map(|n| n.wrapping_mul(37) + 1).collect();
@@ -216,14 +217,14 @@ impl Bench {
         assert_eq!(with_wrong, refused, "{kind:#x}");
     }
 
-    /// A digest of the base key, whole or its beginning.
+    /// Checks derivation by hashing the base key, with the full digest and a truncated one.
     fn digests_keys(&self, kind: CK_MECHANISM_TYPE) {
         let (module, session, base) = (&self.at.module, self.session, self.secret);
         let derive = |base, length| module.derived_value(session, mechanism(kind), base, length);
         let one = derive(base, 20).unwrap_or_else(|e| panic!("{kind:#x}: {e:#x}"));
         assert_eq!(derive(base, 14), Ok(one[..14].to_vec()), "{kind:#x}");
         assert_ne!(derive(module.secret(session), 20), Ok(one), "{kind:#x}");
-        // The SHAKEs give as many bytes as are asked for.
+        // SHAKE has no maximum output length.
         let endless = matches!(kind, CKM_SHAKE_128_KEY_DERIVATION | CKM_SHAKE_256_KEY_DERIVATION);
         let long = derive(base, 65);
         assert!(if endless { long.is_ok() } else { long == Err(CKR_KEY_SIZE_RANGE) }, "{kind:#x}");
@@ -272,8 +273,8 @@ impl Bench {
         assert_eq!(derive(mechanism(kind), idle), Err(CKR_KEY_FUNCTION_NOT_PERMITTED), "{kind:#x}");
     }
 
-    /// CKM_PKCS5_PBKD2: the same password gives the same key. It is never marked as one that was always inside the
-    /// token.
+    /// Checks CKM_PKCS5_PBKD2: the same password gives the same key, which is never marked local, always sensitive or
+    /// never extractable.
     pub fn makes_of_passwords(&self) {
         let (module, session, kind) = (&self.at.module, self.session, CKM_PKCS5_PBKD2);
         let make = |with, key_type, length| {

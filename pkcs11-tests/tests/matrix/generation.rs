@@ -1,4 +1,4 @@
-//! The matrix's part on new keys: generated alone, in pairs, and by encapsulation.
+//! Key generation checks of the mechanism matrix: secret keys, key pairs and encapsulation.
 
 use crate::Bench;
 use cryptoki_sys::*;

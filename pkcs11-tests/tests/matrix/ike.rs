@@ -1,4 +1,4 @@
-//! The matrix's part on IKE's keys: each is an HMAC, or a chain of them.
+//! IKE key derivation checks of the mechanism matrix: each key must equal an HMAC, or a chain of HMACs.
 
 use crate::Bench;
 use cryptoki_sys::*;

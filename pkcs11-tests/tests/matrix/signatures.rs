@@ -1,4 +1,5 @@
-//! The matrix's part on signatures: made and verified whole and in parts, or made elsewhere.
+//! Signature checks of the mechanism matrix: single-part and multi-part signing and verification, and verify-only
+//! mechanisms.
 
 use crate::Bench;
 use cryptoki_sys::*;

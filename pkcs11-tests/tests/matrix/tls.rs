@@ -1,4 +1,4 @@
-//! The matrix's part on keys for TLS 1.2.
+//! TLS 1.2 key derivation checks of the mechanism matrix.
 
 use crate::Bench;
 use cryptoki_sys::*;
@@ -11,7 +11,7 @@ use std::ptr::{null_mut, read};
 const RANDOMS: (&[u8; 32], &[u8; 32]) = (&[1; 32], &[2; 32]);
 
 impl Bench {
-    /// A generic secret that can be read, as a handshake's are.
+    /// Creates a readable generic secret, like those of a TLS handshake.
     fn readable(&self, value: &[u8]) -> CK_OBJECT_HANDLE {
         let kind = [number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, CKK_GENERIC_SECRET)];
         let open = [no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE), yes(CKA_DERIVE), bytes(CKA_VALUE, value)];
@@ -39,8 +39,8 @@ impl Bench {
             let place = master(kind, RANDOMS.0, RANDOMS.1, version);
             assert_eq!(value(place), Err(CKR_MECHANISM_PARAM_INVALID), "{kind:#x}");
         }
-        // The master secret works for TLS only: the function that derives keys from it is an HMAC, so a MAC would
-        // reveal them.
+        // The master secret is restricted to TLS mechanisms: the TLS PRF is an HMAC, so allowing plain HMAC would
+        // reveal the derived keys.
         let made = module.derive(session, with(RANDOMS.0), base, &open).expect("a master secret");
         assert_eq!(
             self.start("sign", mechanism(CKM_SHA256_HMAC), made),
@@ -60,7 +60,7 @@ impl Bench {
         assert_eq!(derive(mechanism(kind), self.ec.private), Err(CKR_KEY_TYPE_INCONSISTENT), "{kind:#x}");
     }
 
-    /// An empty context gives another result than none.
+    /// Checks the TLS exporter. An empty context gives a different result from no context.
     pub fn exports(&self, kind: CK_MECHANISM_TYPE) {
         let (module, session) = (&self.at.module, self.session);
         let derive = |label: &[u8], context| {
@@ -76,7 +76,7 @@ impl Bench {
         self.refuses_for_tls(kind);
     }
 
-    /// MAC keys, keys and IVs are pieces of one stream, which CKM_TLS_KDF gives whole.
+    /// Checks that the MAC keys, cipher keys and IVs are slices of the key block that CKM_TLS_KDF returns.
     pub fn derives_key_block(&self, kind: CK_MECHANISM_TYPE) {
         let (module, session, base) = (&self.at.module, self.session, self.readable(&[7; 48]));
         let derive = |sizes, out, attributes: &[Attribute]| {
@@ -87,7 +87,7 @@ impl Bench {
         let aes = [number(CKA_KEY_TYPE, CKK_AES), yes(CKA_ENCRYPT)];
         let (out, tells) = (places(), kind == CKM_TLS12_KEY_AND_MAC_DERIVE);
         derive([160, 128, 96], out, &aes).unwrap_or_else(|e| panic!("{kind:#x}: {e:#x}"));
-        // SAFETY: the module wrote handles and vectors there.
+        // SAFETY: the module wrote the handles and IVs there.
         let (made, vectors) = unsafe {
             let made = read(out);
             (made, [made.pIVClient, made.pIVServer].map(|vector| read(vector.cast::<[u8; 12]>())))
@@ -107,7 +107,7 @@ impl Bench {
         assert_eq!((code, first), (CKR_OK, whole.map(|whole| whole[..20].to_vec())), "{kind:#x}");
         assert_eq!(pieces.map(|piece| piece.len()), [20, 20, 16, 16], "{kind:#x}");
         assert_eq!(vectors.iter().all(|vector| *vector != [0; 12]), tells, "{kind:#x}");
-        // Without MAC keys, there are no handles for them. A key block of nothing is refused.
+        // Without MAC keys, no handles are returned for them. A key block without any key is rejected.
         derive([0, 256, 32], out, &aes).expect("keys for AES-GCM");
         // SAFETY: as above.
         let made = unsafe { read(out) };

@@ -1,4 +1,4 @@
-//! The message-based calls of encryption and decryption, with the structures that carry nonce and tag.
+//! Wrappers for the message-based encryption and decryption calls, and their nonce and tag parameters.
 
 use cryptoki_sys::*;
 use pkcs11_tests::params::with;
@@ -7,7 +7,8 @@ use std::ptr::{from_mut, null_mut};
 
 pub const AAD: &[u8] = b"seen by all";
 
-/// The three kinds of parameter with their buffers: a nonce of 12 bytes, and a tag of 16.
+/// Per-message parameters for GCM, CCM or ChaCha20-Poly1305, with buffers for the nonce (12 bytes by default) and the
+/// 16-byte tag.
 pub struct Parts {
     pub kind: CK_MECHANISM_TYPE,
     pub nonce: Vec<u8>,
@@ -28,7 +29,7 @@ impl Parts {
         Parts { generator: CKG_GENERATE, ..Parts::new(kind, data) }
     }
 
-    /// Makes a call with the structure, which lives on the stack until the call returns.
+    /// Builds the C parameter structure on the stack, and passes its pointer and size to `call`.
     pub fn run<T>(&mut self, call: impl FnOnce(*mut std::os::raw::c_void, CK_ULONG) -> T) -> T {
         let (nonce, length) = (self.nonce.as_mut_ptr(), self.nonce.len() as CK_ULONG);
         let tag = self.tag.as_mut_ptr();
@@ -98,8 +99,8 @@ pub fn end(encrypt: bool, session: CK_SESSION_HANDLE) -> Result<()> {
     })
 }
 
-/// A message in one call, into exactly `room` bytes (`None`: a NULL buffer). Also returns the length that the call
-/// reports.
+/// Encrypts or decrypts a message in one call, into a buffer of `capacity` bytes (`None`: a NULL buffer). Also returns
+/// the length that the call reports.
 pub fn whole(
     encrypt: bool,
     session: CK_SESSION_HANDLE,
@@ -206,7 +207,7 @@ pub fn next(
     (check(code).map(|()| out), length)
 }
 
-/// The result of C_Encrypt with the same nonce: the ciphertext with the tag behind it.
+/// Encrypts with C_Encrypt and the same nonce. Returns the ciphertext followed by the tag.
 pub fn plainly(session: CK_SESSION_HANDLE, key: CK_OBJECT_HANDLE, parts: &Parts, input: &[u8]) -> Vec<u8> {
     let module = &fixture().module;
     let nonce = Box::leak(parts.nonce.clone().into_boxed_slice());

@@ -1,4 +1,4 @@
-//! RSA signatures, ECDSA, public key validation, ECDH.
+//! Runs the test vectors for RSA signatures, ECDSA, public key validation and ECDH.
 
 use super::file::Vector;
 use crate::published::calls::{derive, digest, note, plain, verify, with_key};
@@ -52,8 +52,8 @@ pub fn rsa_pkcs1(vector: &Vector) -> bool {
     rsa(vector, plain(hash.pkcs1))
 }
 
-/// Checks what is recovered from a signature: data that end with the text's hash if it is good, and other data or an
-/// error if it is not. The padded block is then known, and must verify with the raw mechanism, too.
+/// Checks C_VerifyRecover: a valid signature yields data that ends with the message's hash, and an invalid one yields
+/// other data or an error. The padded block of a valid signature must also verify with raw RSA.
 fn recovers(vector: &Vector, kind: CK_MECHANISM_TYPE) {
     let (public, signature) = signed(vector);
     let hash = digest(kind, &vector.bytes("Msg"));
@@ -182,8 +182,8 @@ pub fn key_pair(vector: &Vector) -> bool {
     true
 }
 
-/// Static unified model, the shared secret only. In some vectors, the two halves of the IUT's key pair do not belong
-/// together. The module gets only the private half, so these vectors test nothing here.
+/// Static unified model, shared secret only. In some vectors, the public and private key of the implementation under
+/// test (IUT) do not match. The module gets only the private key, so those vectors are skipped.
 pub fn ecdh(vector: &Vector) -> bool {
     let (params, length) = curve(&vector.sections);
     let reason = vector.text("Result");

@@ -1,5 +1,6 @@
-//! Vectors for SP 800-108. NIST's have their input in one piece. For the modes with a chain there are also Botan's,
-//! which build it as the standard proposes: a label, a zero, a context and the length.
+//! Runs the test vectors for the SP 800-108 KDFs. NIST's give the fixed input as one string. For the feedback and
+//! double-pipeline modes there are also Botan's, which build it as the standard recommends: label, zero byte, context
+//! and length.
 
 use super::file::Vector;
 use crate::published::calls::{derive, secret};
@@ -59,7 +60,8 @@ pub fn chained(vector: &Vector) -> bool {
     true
 }
 
-/// The section names the PRF, and the bits of counter and length if they are not 32.
+/// Runs one of Botan's vectors. Its section names the PRF, and the widths of the counter and the length if they are not
+/// 32 bits.
 fn structured(vector: &Vector, kind: CK_MECHANISM_TYPE) -> bool {
     let (_, named) = vector.sections.trim().split_once('(').expect("a PRF");
     let mut parts = named.trim_end_matches(')').split(',');

@@ -1,4 +1,4 @@
-//! Digests, keys that are digests of others, and MACs.
+//! Runs the test vectors for digests, hash-based key derivation and MACs.
 
 use super::file::Vector;
 use super::symmetric;
@@ -14,7 +14,7 @@ fn hash(vector: &Vector) -> &'static Hash {
     hashes::find(name).unwrap_or_else(|| panic!("{name}"))
 }
 
-/// SHA-512/224 and SHA-512/256 have mechanisms of their own, and also those of SHA-512/t, which take the length.
+/// Returns t for SHA-512/224 and SHA-512/256, which also run through the generic SHA-512/t mechanisms.
 fn bits(hash: &Hash) -> Option<CK_ULONG> {
     match hash.digest {
         CKM_SHA512_224 => Some(224),
@@ -74,7 +74,7 @@ pub fn cmac(vector: &Vector) -> bool {
     macs(vector, &secret(key_type, &value), ways, &vector.bytes("MESSAGE"), &vector.bytes("OUTPUT"))
 }
 
-/// Each mechanism makes this many bytes of the MAC and verifies them, and refuses altered ones.
+/// Checks that each mechanism computes and verifies the MAC, truncated to the given length, and rejects an altered one.
 fn macs(
     vector: &Vector,
     key: &[Attribute],

@@ -1,11 +1,11 @@
-//! NIST's response files: `[section]` lines, then vectors of `NAME = value` lines between blank lines.
+//! Parser for NIST's response files: `[section]` lines, then vectors of `NAME = value` lines separated by blank lines.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
-/// One vector, with the section and the key that stand above it.
+/// One test vector, with the section headers and shared key fields that precede it.
 pub struct Vector {
-    /// File and place, for messages.
+    /// The file, section and block number, for failure messages.
     pub what: String,
     file: String,
     pub sections: String,
@@ -15,7 +15,7 @@ pub struct Vector {
 }
 
 impl Vector {
-    /// The file's name without its ending.
+    /// The file's name without its extension.
     pub fn file(&self) -> &str {
         &self.file
     }
@@ -32,7 +32,7 @@ impl Vector {
         self.text(name).parse().unwrap_or_else(|e| panic!("{}: {name}: {e}", self.what))
     }
 
-    /// Hex; an odd number of digits lacks a leading zero.
+    /// Decodes a hex field. An odd number of digits is padded with a leading zero.
     pub fn bytes(&self, name: &str) -> Vec<u8> {
         let text = self.text(name);
         let digits = if text.len() % 2 == 1 { format!("0{text}") } else { text.to_owned() };
@@ -41,13 +41,13 @@ impl Vector {
         bytes.unwrap_or_else(|e| panic!("{}: {name}: {e}", self.what))
     }
 
-    /// A number without leading zeros.
+    /// Decodes a big-endian integer field, without leading zeros.
     pub fn unsigned(&self, name: &str) -> Vec<u8> {
         let bytes = self.bytes(name);
         bytes[bytes.iter().take_while(|byte| **byte == 0).count()..].to_vec()
     }
 
-    /// A number in so many bytes; `None` when it is greater.
+    /// Decodes an integer field, left-padded to `length` bytes. Returns `None` if it does not fit.
     pub fn fixed(&self, name: &str, length: usize) -> Option<Vec<u8>> {
         let number = self.unsigned(name);
         let zeros = length.checked_sub(number.len())?;
@@ -85,7 +85,7 @@ pub fn read(path: &Path) -> Vec<Vector> {
             continue;
         }
         section_open = false;
-        // A block with only a key is for the vectors after it.
+        // A block with only key fields applies to the vectors after it.
         if fields.keys().all(|name| matches!(name.as_str(), "n" | "e" | "N")) {
             above = fields;
             continue;

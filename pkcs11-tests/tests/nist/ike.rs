@@ -1,4 +1,4 @@
-//! Vectors for IKE: the keys of an exchange, each derived from earlier ones that the vector contains.
+//! Runs the test vectors for IKE key derivation. Each key is derived from earlier ones that the vector contains.
 
 use super::file::Vector;
 use crate::published::calls::{note, secret, with_key};
@@ -16,7 +16,8 @@ fn prf(vector: &Vector) -> (CK_MECHANISM_TYPE, usize) {
     }
 }
 
-/// Checks one derived key. `with` may ask for further keys by their values.
+/// Checks one derived key against the field `expected`. `with` builds the mechanism; its argument creates a key from a
+/// named field.
 fn holds(
     vector: &Vector,
     base: &[u8],

@@ -1,4 +1,4 @@
-//! AES, triple DES, ChaCha20 and key wrap.
+//! Runs the test vectors for AES, triple DES, ChaCha20 and key wrap.
 
 use super::file::Vector;
 use crate::published::calls::{self, secret};
@@ -58,7 +58,7 @@ fn run_block(vector: &Vector, kind: CK_MECHANISM_TYPE) -> bool {
     true
 }
 
-/// The derivation that gives the encrypted data as a key.
+/// Returns the `CKM_AES_…_ENCRYPT_DATA` mechanism that derives the ciphertext of `data` as a key, if the mode has one.
 fn of_data(kind: CK_MECHANISM_TYPE, iv: [u8; 16], data: &[u8]) -> Option<CK_MECHANISM> {
     match kind {
         CKM_AES_ECB => Some(joined(CKM_AES_ECB_ENCRYPT_DATA, data)),
@@ -71,8 +71,8 @@ fn of_data(kind: CK_MECHANISM_TYPE, iv: [u8; 16], data: &[u8]) -> Option<CK_MECH
     }
 }
 
-/// These vectors have any number of bits, written one by one. The module works on whole bytes, so the rest of the last
-/// one is ignored.
+/// These vectors are bit strings of any length. The module works on whole bytes, so the excess bits of the last byte
+/// are ignored.
 pub fn cfb1(vector: &Vector) -> bool {
     let value = vector.bytes("KEY");
     let with = with(CKM_AES_CFB1, <[u8; 16]>::try_from(vector.bytes("IV")).expect("an IV"));
@@ -172,8 +172,8 @@ pub fn key_wrap(vector: &Vector) -> bool {
     );
     let filled = usize::from(*plain.last().expect("a plaintext"));
     if kind == CKM_AES_KEY_WRAP && (1..=8).contains(&filled) && plain.ends_with(&vec![filled as u8; filled]) {
-        // The wrapped data are what PKCS#7 padding makes of a shorter text, so the mechanisms with that padding must
-        // agree.
+        // This plaintext happens to end in valid PKCS#7 padding, so the padding mechanisms must give the same
+        // ciphertext for the unpadded text.
         let text = &plain[..plain.len() - filled];
         for kind in [CKM_AES_KEY_WRAP_PKCS7, CLOUDHSM_WRAP_PKCS5_PAD] {
             let made = crypt(true, mechanism(kind, &mut ()), &value, text);

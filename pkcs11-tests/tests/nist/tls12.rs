@@ -1,4 +1,4 @@
-//! Keys for TLS 1.2, from the pre-master secret to the key block.
+//! Runs the test vectors for TLS 1.2 key derivation, from the pre-master secret to the key block.
 
 use super::file::Vector;
 use crate::published::calls::{derive, note, secret, with_key};
@@ -8,10 +8,10 @@ use pkcs11_tests::tls::{export_with, key_block, master, places};
 use pkcs11_tests::{call, check};
 use std::ptr::{null_mut, read};
 
-/// The key block of the vectors: two MAC keys, two keys and two IVs. These are the bits of each.
+/// The sizes in bits of each MAC key, cipher key and IV in the vectors' key block, which has two of each.
 const SIZES: [CK_ULONG; 3] = [160, 256, 96];
 
-/// A secret that can be read, as those of a handshake can.
+/// Returns the template of a readable secret, like those of a TLS handshake.
 fn readable(value: &[u8]) -> Vec<Attribute> {
     [&secret(CKK_GENERIC_SECRET, value)[..], &[no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE)]].concat()
 }
@@ -20,7 +20,8 @@ fn random(vector: &Vector, name: &str) -> [u8; 32] {
     vector.bytes(name).try_into().expect("32 bytes")
 }
 
-/// `kinds`: the mechanism that returns the version in an RSA pre-master secret, and the one without it.
+/// Checks master secret derivation with both `kinds`: the RSA variant, which returns the pre-master secret's version,
+/// and the DH variant.
 fn masters(vector: &Vector, kinds: [CK_MECHANISM_TYPE; 2], client: &[u8; 32], server: &[u8; 32]) {
     let base = readable(&vector.bytes("pre_master_secret"));
     let version: *mut CK_VERSION = Box::leak(Box::new(CK_VERSION::default()));
@@ -57,7 +58,7 @@ pub fn keys(vector: &Vector) -> bool {
     true
 }
 
-/// All pieces of a key block, joined again.
+/// Derives the keys and IVs of a key block, and concatenates them.
 fn pieces(kind: CK_MECHANISM_TYPE, base: &[Attribute], randoms: (&[u8; 32], &[u8; 32])) -> Vec<u8> {
     let (out, aes) = (places(), [number(CKA_KEY_TYPE, CKK_AES), yes(CKA_ENCRYPT)]);
     let (mut with, mut list) = (key_block(kind, randoms, SIZES, out), template(&aes));

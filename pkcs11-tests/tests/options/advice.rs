@@ -1,4 +1,4 @@
-//! Every command line in advice, help and messages parses, and repeats no option.
+//! Checks that every command line suggested in help texts and messages parses, and repeats no option.
 
 use crate::sandbox::{Sandbox, quoted};
 use crate::tree::tree;
@@ -7,7 +7,8 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::LazyLock;
 
-/// The interactive mode parses a whole line before it refuses another configuration with these words. So nothing is run.
+/// The error that shows that a line parsed. The interactive mode parses a whole line before it rejects `--config` with
+/// this message, so nothing is executed.
 const PARSED: &str = "The configuration is chosen when the interactive mode starts";
 
 /// Sample values for the placeholders whose options check their values.
@@ -47,7 +48,7 @@ fn is_mention(mut words: &[&str]) -> bool {
 }
 
 pub fn faults(lines: &BTreeSet<String>) -> Vec<String> {
-    // Help is no JSON, and Windows has commands of its own.
+    // Skip help, which prints no JSON, and the Windows-only commands.
     let is_checked = |words: &Vec<&str>| {
         !words.iter().any(|word| ["--help", "help", "--version", "windows"].contains(word))
     };
@@ -101,7 +102,7 @@ fn command_lines_in_the_source_and_the_help_parse() {
     let text = replace(&text, r"\\\n *", "").replace("\\\"", "\"");
     let mut lines = BTreeSet::new();
     for line in in_output(&text) {
-        // A placeholder that is glued to a word adds options; one that comes first is the command itself.
+        // A placeholder attached to a word stands for extra options; a leading one stands for the command itself.
         let line = replace(&replace(&line, r"([a-z}])\{\w*\}", "$1"), r"\{\w*\}", "1");
         lines.extend(Some(line).filter(|line| !line.starts_with('1')));
     }

@@ -1,8 +1,8 @@
-//! Reads `cases.txt`, which explains its notation.
+//! Parser for the CLI option test cases in `cases.txt`. That file explains its own notation.
 
 use crate::tree::tree;
 
-/// What a command uses of the global options.
+/// What a command needs to run, which determines the global options that it uses.
 #[derive(Clone, Copy, Default, PartialEq, PartialOrd)]
 pub enum Needs {
     Nothing,
@@ -40,7 +40,7 @@ impl Trial {
     /// Adds the words to a command line. They replace the same option and its value there.
     pub fn applied_to(&self, case: &Case) -> String {
         let mut words: Vec<_> = case.line.split(' ').collect();
-        // The global --role is taken before the command only.
+        // The global `--role` is accepted only before the command.
         if self.option() == "--role" && !tree().runnable[&case.command()].contains("--role") {
             return format!("{} {}", self.words, case.line);
         }

@@ -1,4 +1,4 @@
-//! What commands print is accepted by the option that takes such a value, and means the same there.
+//! Tests that values which commands print are accepted, with the same meaning, by the options that take such values.
 
 use crate::advice;
 use crate::sandbox::{Sandbox, fixture, quoted};
@@ -15,7 +15,7 @@ fn column(list: &Value, field: &str) -> Vec<String> {
     rows.iter().map(|row| text(&row[field])).collect()
 }
 
-/// Runs commands in one process with one login, and returns their answers. Each must succeed.
+/// Runs commands in one process with one login, and returns their JSON results. Each must succeed.
 fn batch(sandbox: &Sandbox, lines: &[String]) -> Vec<Value> {
     let input = quoted(&lines.join("\n"));
     let run = sandbox.run(&format!("echo {input} | strongroom --json interactive --no-history"));
@@ -150,7 +150,7 @@ fn mechanisms_and_error_codes() {
     let sandbox = fixture().copy();
     let list = sandbox.json("mechanism list");
     let names = column(&list, "mechanism");
-    // Each line builds the command's description anew, so only a sample is tried.
+    // The CLI rebuilds its command definitions for each line, which is slow, so only a sample is tried.
     for field in ["mechanism", "number"] {
         let values = column(&list, field).into_iter().step_by(7);
         let answers =

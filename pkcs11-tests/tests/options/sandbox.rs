@@ -1,4 +1,5 @@
-//! A folder with a token, in which shell scripts run. It is their home, too, and cheap to copy.
+//! A temporary directory with a token, in which test scripts run. It is also their home directory, and is cheap to
+//! copy.
 
 use regex::Regex;
 use std::collections::BTreeSet;
@@ -50,7 +51,7 @@ impl Run {
 pub fn fixture() -> &'static Sandbox {
     static FIXTURE: OnceLock<Sandbox> = OnceLock::new();
     FIXTURE.get_or_init(|| {
-        // A static is never dropped, so this folder lies where `cargo clean` removes it.
+        // A static is never dropped, so create this directory where `cargo clean` removes it.
         let sandbox = Sandbox(tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("folder"));
         sandbox.output(&data_file("fixture.sh"));
         sandbox
@@ -103,14 +104,14 @@ impl Sandbox {
         run.stdout
     }
 
-    /// The data of a command's answer in JSON.
+    /// Runs a command with `--json`, and returns the `data` field of its output.
     pub fn json(&self, line: &str) -> serde_json::Value {
         let answer = self.output(&format!("strongroom --json {line}"));
         serde_json::from_str::<serde_json::Value>(&answer).expect("JSON")["data"].take()
     }
 }
 
-/// Leaves out the megabyte with which a token reserves room on its disk.
+/// Copies a directory recursively, except the token's one-megabyte disk space reserve file.
 fn copy_folder(from: &Path, to: &Path) {
     for entry in std::fs::read_dir(from).expect("folder").flatten() {
         let (kind, target) = (entry.file_type().expect("file type"), to.join(entry.file_name()));
@@ -123,13 +124,13 @@ fn copy_folder(from: &Path, to: &Path) {
     }
 }
 
-/// A file beside this one. It is read at run time, so that a new case needs no build.
+/// Reads a file from `tests/options`. It is read at run time, so that a new case needs no rebuild.
 pub fn data_file(name: &str) -> String {
     std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/options").join(name))
         .expect(name)
 }
 
-/// A text as one word for the shell.
+/// Quotes text as a single shell word.
 pub fn quoted(text: &str) -> String {
     format!("'{}'", text.replace('\'', r"'\''"))
 }

@@ -42,7 +42,7 @@ impl Tree {
         if command.is_empty() {
             self.global_options = own;
         } else {
-            // --role is not passed down, so a subcommand that lists it has its own.
+            // `--role` is not inherited, so a subcommand that lists it defines its own.
             own.retain(|name| name == "--role" || !self.global_options.contains(name));
             if below.is_empty() || !own.is_empty() {
                 self.runnable.insert(command.to_owned(), own);

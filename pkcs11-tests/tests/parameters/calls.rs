@@ -1,4 +1,5 @@
-//! Every function that takes a mechanism, as one call. An operation that starts works on a little data and is ended.
+//! A uniform wrapper for every function that takes a mechanism. If an operation starts, it processes a little data and
+//! is then ended.
 
 use super::codes;
 use cryptoki_sys::*;
@@ -91,7 +92,7 @@ fn verify_signature(session: CK_SESSION_HANDLE, with: &mut CK_MECHANISM, key: CK
     code
 }
 
-/// Destroys the keys that a call made.
+/// Destroys the keys that a successful call created, and passes its return code on.
 pub fn made(session: CK_SESSION_HANDLE, code: CK_RV, keys: &[CK_OBJECT_HANDLE]) -> CK_RV {
     if code == CKR_OK {
         // A handle of 0 is left out: the keys of a TLS key block are in its parameter, and end with the session.
@@ -119,7 +120,7 @@ fn generate_pair(session: CK_SESSION_HANDLE, with: &mut CK_MECHANISM, _: CK_OBJE
     made(session, code, &[public, private])
 }
 
-/// A key that every wrapping key may wrap.
+/// Returns a key that every wrapping key may wrap.
 pub fn wrapped(session: CK_SESSION_HANDLE) -> CK_OBJECT_HANDLE {
     static KEY: std::sync::OnceLock<CK_OBJECT_HANDLE> = std::sync::OnceLock::new();
     *KEY.get_or_init(|| module().secret(session))
@@ -170,7 +171,7 @@ fn decapsulate(session: CK_SESSION_HANDLE, with: &mut CK_MECHANISM, key: CK_OBJE
     made(session, code, &[new])
 }
 
-/// The functions that take a mechanism with its own parameter; `messages` has those with a message's.
+/// The functions that take a mechanism with its parameter. Those with a per-message parameter are in `messages`.
 pub const CALLS: [Call; 19] = [
     operation!(C_EncryptInit C_Encrypt ENCRYPT),
     operation!(C_DecryptInit C_Decrypt DECRYPT),

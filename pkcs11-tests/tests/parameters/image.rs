@@ -1,6 +1,6 @@
-//! A good parameter with everything that it points to, taken apart so that it can be spoiled: any number may become
-//! absurd, any pointer NULL, any bytes noise. A module cannot check whether there is as much memory as a length says.
-//! So everything is laid out in one region that is longer than the module ever reads.
+//! A mutable deep copy of a mechanism parameter, for fuzzing: any integer may become extreme, any pointer NULL, and any
+//! bytes random. A module cannot check that a buffer is as long as its length field claims, so the copy is laid out in
+//! one region that is larger than anything the module reads.
 
 use cryptoki_sys::*;
 use pkcs11_tests::chance::Chance;
@@ -8,13 +8,13 @@ use pkcs11_tests::params::size_at;
 use std::ptr::null_mut;
 
 const WORD: usize = size_of::<usize>();
-/// More than any parameter has in one place.
+/// The space for one structure or buffer; larger than any valid parameter needs.
 const SLOT: usize = 64 << 10;
 const SLOTS: usize = 64;
-/// The module reads at most 16 MiB from behind one pointer.
+/// The module reads at most 16 MiB through one pointer.
 const REGION: usize = SLOT * SLOTS + (17 << 20);
 
-/// Bytes, and the places in them that point to others.
+/// The bytes of a structure, with the offset and the target of each pointer in it.
 #[derive(Clone)]
 pub struct Image {
     bytes: Vec<u8>,
@@ -34,7 +34,7 @@ fn mappings() -> Vec<(usize, usize)> {
 }
 
 impl Image {
-    /// The image of a mechanism's parameter, which has to live as long as the process.
+    /// Makes a deep copy of a mechanism's parameter, which must live as long as the process.
     pub fn of(mechanism: &CK_MECHANISM) -> Image {
         let (start, length) = (mechanism.pParameter as usize, mechanism.ulParameterLen as usize);
         if start == 0 { Image::blank(0) } else { Image::read(start, length, &mappings()) }
@@ -62,7 +62,7 @@ impl Image {
         Image { bytes, pointers }
     }
 
-    /// Limits the iterations for a password: a spoiled number could take all day.
+    /// Caps the PBKDF2 iteration count; a mutated one could take hours.
     pub fn calm(&mut self, kind: CK_MECHANISM_TYPE) {
         const ITERATIONS: usize = std::mem::offset_of!(CK_PKCS5_PBKD2_PARAMS2, iterations);
         if let (CKM_PKCS5_PBKD2, Some(word)) = (kind, self.bytes.get_mut(ITERATIONS..ITERATIONS + WORD)) {
@@ -71,13 +71,13 @@ impl Image {
         }
     }
 
-    /// Makes one change somewhere.
+    /// Applies one random mutation, to this structure or to one that it points to.
     pub fn spoil(&mut self, chance: &mut Chance) {
         if !self.pointers.is_empty() && chance.below(3) == 0 {
             let place = chance.below(self.pointers.len());
             return self.pointers[place].1.spoil(chance);
         }
-        // A word of zeros may be a NULL pointer, so it gets no noise.
+        // A zero word may be a NULL pointer, so a structure that has one is not filled with random bytes.
         let open = self.bytes.chunks_exact(WORD).any(|word| word == [0; WORD]);
         if self.pointers.is_empty() && !open && chance.below(4) == 0 {
             return self.bytes.iter_mut().for_each(|byte| *byte = chance.number() as u8);
@@ -90,7 +90,8 @@ impl Image {
         let word = &mut self.bytes[place..place + WORD];
         let old = u64::from_ne_bytes((&*word).try_into().expect("a word"));
         let new = match old {
-            // Either a NULL pointer or the number 0: it becomes a pointer to zeros, or an absurd number.
+            // Zero may be a NULL pointer or an integer. Replace it with a pointer to zeros, which is also a huge
+            // integer.
             0 => return self.pointers.push((place, Image::blank(64))),
             old if old > 1 << 32 => 0,
             old => absurd(old, chance),
@@ -123,7 +124,7 @@ fn absurd(old: u64, chance: &mut Chance) -> u64 {
     }
 }
 
-/// Memory that is longer than the module reads.
+/// A mapping that is larger than anything the module reads.
 pub struct Region {
     start: *mut u8,
     used: usize,
@@ -138,9 +139,9 @@ impl Region {
         Region { start: start.cast(), used: 0 }
     }
 
-    /// Lays an image out, `offset` bytes away from being aligned. Replaces the one before.
+    /// Writes an image into the region, misaligned by `offset` bytes. Replaces the previous image.
     pub fn lay(&mut self, image: &Image, offset: usize) -> *mut u8 {
-        // SAFETY: the region's own slots.
+        // SAFETY: clears only the used slots, which are inside the mapping.
         unsafe { self.start.write_bytes(0, self.used * SLOT) };
         self.used = 0;
         self.place(image, offset)

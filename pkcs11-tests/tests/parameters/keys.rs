@@ -1,4 +1,4 @@
-//! Keys of each kind, and which of them a call accepts.
+//! One key of each kind for the parameter fuzzer, and a search for the kind that a call accepts.
 
 use super::calls::{Call, module};
 use cryptoki_sys::*;

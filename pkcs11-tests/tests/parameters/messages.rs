@@ -1,4 +1,5 @@
-//! The calls whose parameter belongs to a message: it points to the nonce and the tag, which the module may write.
+//! Fuzz targets for the functions with a per-message parameter, which points to a nonce and a tag that the module may
+//! write.
 
 use super::calls::{Call, made, module, wrapped};
 use super::codes;
@@ -12,7 +13,7 @@ use std::ptr::null_mut;
 /// How many bytes each call works on.
 const DATA: usize = 48;
 
-/// Mechanisms that have messages.
+/// The mechanisms that support message-based operations.
 pub const KINDS: [CK_MECHANISM_TYPE; 3] = [CKM_AES_GCM, CKM_AES_CCM, CKM_CHACHA20_POLY1305];
 
 thread_local! {
@@ -105,7 +106,7 @@ fn first<const ENCRYPTS: bool>(
     inside::<ENCRYPTS>(session, with.mechanism, key, || begin::<ENCRYPTS>(session, with))
 }
 
-/// The last part of a message, after a good beginning.
+/// Processes the last part of a message that was begun with a valid parameter.
 fn last<const ENCRYPTS: bool>(
     session: CK_SESSION_HANDLE,
     with: &mut CK_MECHANISM,
