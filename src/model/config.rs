@@ -50,9 +50,9 @@ pub struct Config {
     pub log_level: log::LevelFilter,
     /// `[[slot]]`: the slots with a token here.
     pub slots: Vec<SlotConfig>,
-    /// The file has no `[[slot]]`, so `slots` has the usual one.
+    /// Whether the file has no `[[slot]]`, so that `slots` contains only the default slot.
     pub has_usual_slot: bool,
-    /// `[[slot]]` with `service`: the slots whose tokens are at services.
+    /// `[[slot]]` with `service`: the slots whose tokens are accessed through a service.
     pub remote: Vec<RemoteSlot>,
     /// `[service]`: what `strongroom serve` offers.
     pub service: ServiceConfig,
@@ -80,7 +80,7 @@ pub struct SlotConfig {
     pub max_failures: u32,
     /// `min_pin_length`: the shortest PIN, in bytes, 4..=255. Default 4.
     pub min_pin_length: usize,
-    /// `kdf`: the cost of stretching a new password.
+    /// `kdf`: the Argon2id cost parameters for new passwords.
     pub kdf: KdfCost,
     /// `reset_policy`: what happens to a user's objects when an officer gives the user a new password: `keeps`
     /// (default), `quorum` or `destroys`. A token keeps the policy that it was made with. With `reset_threshold`:
@@ -99,8 +99,7 @@ pub struct SlotConfig {
     /// `approved_only`: mechanisms, parameters and keys that FIPS 140-3 does not approve are refused, and
     /// `token_ivs` is true. Default false.
     pub allow: Allowed,
-    /// `[slot.cluster]`: the etcd that keeps this token in step with the other members of its cluster. Absent:
-    /// none.
+    /// `[slot.cluster]`: the etcd through which this token is replicated to the other cluster members. Absent: none.
     pub cluster: Option<ClusterConfig>,
 }
 
@@ -123,7 +122,7 @@ impl Defaults {
         }
     }
 
-    /// The name that people use.
+    /// The product name, for messages.
     pub const fn token(self) -> &'static str {
         match self {
             Defaults::CloudHsm => "CloudHSM",
@@ -154,12 +153,12 @@ pub struct ClusterConfig {
     /// `metrics`: the address at which `strongroom agent` serves its metrics (OpenMetrics). It must be a loopback
     /// address unless `metrics_from_network` is true. Absent: none.
     pub metrics: Option<SocketAddr>,
-    /// `background`: whether a thread in the program that loads the module keeps the token in step while no agent
-    /// does. Default true; never where the program forbids threads.
+    /// `background`: whether a thread in the program that loads the module replicates the token while no agent does.
+    /// Default true; ignored if the program forbids threads.
     pub background: bool,
 }
 
-/// When a change is done.
+/// When a change counts as committed: on the local disk, or on a quorum of etcd's servers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Durability {
@@ -203,7 +202,7 @@ impl ClusterConfig {
 }
 
 impl SlotConfig {
-    /// Whether a program that uses the token synchronises it while no agent does.
+    /// Whether a program that uses the token replicates it while no agent does.
     pub fn syncs_in_background(&self) -> bool {
         self.cluster.as_ref().is_some_and(|cluster| cluster.background)
     }
@@ -294,12 +293,12 @@ impl Config {
         }
     }
 
-    /// What holds without a file.
+    /// Returns the default configuration, used when there is no file.
     pub fn usual() -> Result<Config> {
         Config::from_file(File::default(), Path::new(".")).map_err(|e| Error::ArgumentsBad.because(e))
     }
 
-    /// Reads one file. Relative paths in it are relative to its folder.
+    /// Reads a configuration file. Relative paths in it are resolved against its directory.
     pub fn read(path: &Path) -> Result<Config> {
         let wrong = |reason: &dyn std::fmt::Display| {
             let text = format!("configuration {}: {reason}", path.display());
@@ -323,7 +322,7 @@ impl Config {
     }
 }
 
-/// Says on standard error what nobody would ever learn otherwise, because no log is open yet.
+/// Prints a message to standard error if no log is open yet.
 fn say_unlogged(text: &str) {
     if log::max_level() == log::LevelFilter::Off {
         complain(text);

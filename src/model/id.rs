@@ -4,14 +4,14 @@ use crate::object::unique_id;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use strongroom_base::error::{Error, Result};
 
-/// Before which bytes of an id a dash is written.
+/// The byte positions that are preceded by a dash in the text form.
 const DASHES: [usize; 4] = [4, 6, 8, 10];
 
-/// 16 random bytes that name a record for good.
+/// The permanent 16-byte random identifier of a record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Id(pub [u8; 16]);
 
-/// This process's part of [`Id::in_memory`]; 0 until there is one.
+/// The per-process random prefix of [`Id::in_memory`]; 0 until first used.
 static OWN: AtomicU64 = AtomicU64::new(0);
 
 impl Id {
@@ -48,14 +48,14 @@ impl Id {
         Ok(Id(id))
     }
 
-    /// Lets a forked child take a random number of its own.
+    /// Resets the per-process prefix, so that a forked child generates a different one.
     pub fn after_fork() {
         OWN.store(0, Ordering::Relaxed);
     }
 
-    /// An id for a record that others may follow. Up to 32 ids that a process makes in a row share their first two
-    /// bytes. Such records change the same pages of the file, so a commit that they share writes fewer pages. With
-    /// fully random ids, each record would change ten pages of its own.
+    /// Generates a random ID with storage locality: up to 32 consecutive IDs of a process share their first two bytes.
+    /// Their records then touch the same database pages, so a shared commit writes fewer pages. With fully random IDs,
+    /// each record would touch ten separate pages.
     pub fn of_next() -> Result<Id> {
         const TOGETHER: u32 = 32;
         /// The two bytes, and how many more ids get them.

@@ -1,8 +1,8 @@
-//! The rules by name, each with a sentence that states it and the switch that loosens it. `docs/reference/rules.txt` has
-//! them, with the attack that the search finds when a rule is left out.
+//! The named key management rules, each with its description and the switch that relaxes it. `docs/reference/rules.txt`
+//! lists them with the attack that the automated attack search finds when a rule is disabled.
 //!
-//! To add a rule: a row here, and `holds` or `unless` where it applies. The search then demands an attack that the
-//! rule stops.
+//! To add a rule, add a row here and call `holds` or `unless` where it applies. The search then requires an attack that
+//! the rule prevents.
 
 use crate::config::Switch;
 

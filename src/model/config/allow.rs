@@ -1,8 +1,8 @@
-//! The switches of `[slot.allow]`. Each loosens one rule against a known attack, for programs that do not work
-//! otherwise. All are off by default.
+//! The switches of `[slot.allow]`. Each relaxes one rule against a known attack, for programs that need it. All are off
+//! by default.
 //!
-//! To add one: a row here, and a check of it where the rule is: in `token/policy/attacks.rs`, or in the row of a
-//! mechanism that it turns on.
+//! To add one, add a row here and check it where the rule is enforced: in `token/policy/attacks.rs`, or in the row of
+//! the mechanism that it enables.
 
 use super::Checked;
 use serde::Deserialize;
@@ -21,7 +21,7 @@ macro_rules! switches {
                 match self { $(Switch::$switch => $name,)* }
             }
 
-            /// What the switch allows: the end of a sentence.
+            /// Describes what the switch allows, as the last clause of a sentence.
             pub const fn lets(self) -> &'static str {
                 match self { $(Switch::$switch => $lets,)* }
             }

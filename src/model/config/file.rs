@@ -1,4 +1,4 @@
-//! The TOML file: its tables as they are written, checked into the values of [`super::Config`].
+//! The TOML schema of the configuration file, and its validation into a [`super::Config`].
 
 use super::address::ListenAddress;
 use super::allow::FileAllow;
@@ -43,7 +43,7 @@ impl File {
 }
 
 impl Config {
-    /// The configuration that a file in this folder contains.
+    /// Builds the configuration from a parsed file. Relative paths are resolved against `directory`.
     pub(super) fn from_file(file: File, folder: &Path) -> Checked<Config> {
         let (mut slots, mut remote) = (Vec::new(), Vec::new());
         let has_usual_slot = file.slot.is_empty();
@@ -67,7 +67,7 @@ impl Config {
         }
         Ok(Config {
             log: file.log.map(|path| located(Path::new(""), Path::new(&path)).to_string_lossy().into_owned()),
-            // Paths are relative to the file's folder. `stderr` is no path.
+            // Paths are relative to the file's directory. `stderr` is not a path.
             trace: file
                 .trace
                 .map(|path| if path == Path::new("stderr") { path } else { located(folder, &path) }),
@@ -131,7 +131,7 @@ struct FileCluster {
     background: Option<bool>,
 }
 
-/// The address of a table's `metrics`.
+/// Validates the `metrics` address of a table: it must be a loopback address unless `from_network` is set.
 pub(super) fn monitored(
     table: &str,
     metrics: Option<ListenAddress>,
@@ -205,7 +205,7 @@ struct FileKdf {
     passes: Option<u32>,
 }
 
-/// A value within its bounds, or the default.
+/// Returns the value, or the default if absent. Fails if it is outside `min..=max`.
 pub(super) fn within<T: PartialOrd + std::fmt::Display>(
     name: &str,
     value: Option<T>,
@@ -237,7 +237,7 @@ impl FileSeal {
     }
 }
 
-/// As many slots at services have room in a session's handle.
+/// The number of remote slots that a session handle can encode.
 const MOST_REMOTE: usize = 100;
 
 impl FileSlot {

@@ -1,4 +1,4 @@
-//! `[kms]`: where `strongroom kms serve` answers AWS KMS, and whose key stores.
+//! The `[kms]` table: the listen address, TLS settings and users of `strongroom kms serve`, the proxy for AWS KMS.
 
 use super::Checked;
 use super::address::ListenAddress;
@@ -26,7 +26,7 @@ pub struct KmsConfig {
     pub metrics: Option<SocketAddr>,
     /// `[[kms.user]]`: whose key stores are served. None: those of the user who starts it.
     pub users: Vec<KmsUser>,
-    /// `[[kms.allow]]`: which callers of KMS may use a key. None: whoever KMS lets.
+    /// `[[kms.allow]]`: which callers of KMS may use a key. If empty, any caller that KMS authorises.
     pub allowed: Vec<KmsAllowed>,
 }
 
@@ -53,7 +53,7 @@ pub struct KmsAllowed {
 }
 
 impl KmsAllowed {
-    /// Whether this is about the key.
+    /// Whether this rule applies to the key.
     fn is_for(&self, store: &str, key: &str) -> bool {
         self.store == store && self.key.as_ref().is_none_or(|own| own == key)
     }
@@ -86,7 +86,7 @@ impl Default for KmsConfig {
     }
 }
 
-/// KMS has a name in each region, so a proxy for several regions knows it by several.
+/// One client name or a list: the certificate of KMS has a different name in each region.
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum Names {

@@ -1,4 +1,4 @@
-//! The one way to read a password or passphrase from a file's bytes.
+//! Parses a password or passphrase from the contents of a file.
 
 use super::text;
 

@@ -1,4 +1,4 @@
-//! Where the configuration and the tokens are by default, and access to the environment's variables.
+//! Default paths of the configuration and the tokens, and access to environment variables.
 
 #[cfg(windows)]
 use crate::config::windows::find as usual;
@@ -42,25 +42,25 @@ pub fn variable(name: &str) -> Option<OsString> {
     std::env::var_os(name).filter(|value| !value.is_empty())
 }
 
-/// A base folder: the one that the variable names, or a folder under HOME.
+/// Returns an XDG base directory: the value of the variable, or else a directory under `HOME`.
 pub fn base(variable: &str, under_home: &str) -> Option<PathBuf> {
     let set = |name: &str| self::variable(name).map(PathBuf::from);
     set(variable).or_else(|| set("HOME").map(|home| home.join(under_home)))
 }
 
-/// A path as the file has it: `~` and `$HOME` at its beginning are the user's home folder, and a relative one begins at
-/// `folder`.
+/// Resolves a path from the configuration file. A leading `~` or `$HOME` is the home directory, and a relative path
+/// starts at `directory`.
 pub(super) fn located(folder: &Path, path: &Path) -> PathBuf {
     let plain = folder.join(path);
     let below = ["~", "$HOME", "${HOME}"].iter().find_map(|home| path.strip_prefix(home).ok());
     match (below, variable("HOME")) {
-        // Earlier versions made a folder that is really called `~`, and tokens lie there.
+        // Earlier versions created a directory literally named `~`, which may still contain tokens.
         (Some(below), Some(home)) if !plain.exists() => Path::new(&home).join(below),
         _ => plain,
     }
 }
 
-/// The folder of tokens whose path is not configured.
+/// The directory for tokens whose path is not configured.
 pub(super) fn data_folder() -> PathBuf {
     base("XDG_DATA_HOME", ".local/share")
         .map_or_else(|| "/var/lib/strongroom".into(), |folder| folder.join("strongroom"))

@@ -1,9 +1,9 @@
-//! Where a slot's token is: at a socket of this host, or on other hosts.
+//! Configuration of remote slots, whose tokens are reached through a Unix socket or over TLS.
 
 use std::fmt;
 use std::path::PathBuf;
 
-/// The most hosts that a slot names.
+/// The maximum number of hosts per slot.
 pub const MOST_HOSTS: usize = 16;
 
 /// Where a service listens.
@@ -62,7 +62,7 @@ pub struct RemoteSlot {
     pub account: Option<String>,
     /// `service_identity`: the file that `strongroom enroll` wrote. Slots at hosts have one, and slots at sockets none.
     pub identity: Option<PathBuf>,
-    /// `service_slot`: the slot's number there. Default 0.
+    /// `service_slot`: the slot ID at the service. Default 0.
     pub theirs: u64,
 }
 
@@ -71,7 +71,7 @@ impl RemoteSlot {
         self.identity.is_some()
     }
 
-    /// The addresses, for people.
+    /// Returns the addresses as a comma-separated list, for messages.
     pub fn place(&self) -> String {
         self.service.iter().map(Address::to_string).collect::<Vec<_>>().join(", ")
     }

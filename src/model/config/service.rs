@@ -1,4 +1,4 @@
-//! `[service]`: what `strongroom serve` offers, and to whom.
+//! The `[service]` table: the addresses, limits and permitted clients of `strongroom serve`.
 
 use super::Checked;
 use super::address::ListenAddress;
@@ -22,8 +22,8 @@ pub struct ServiceConfig {
     pub request_mib: u32,
     /// `memory_mib`: how much memory the clients' data may take together, in MiB, at least 256. Default: half of the host's.
     pub memory_mib: Option<u32>,
-    /// `login_hours`: after so many hours a program must give the PIN again, 1..=8760. Absent: it stays logged in as long as it
-    /// runs.
+    /// `login_hours`: the hours after which a program must log in again, 1..=8760. Absent: it stays logged in as long
+    /// as it runs.
     pub login_hours: Option<u32>,
     /// `metrics`: the address at which the service serves its metrics (OpenMetrics). It must be a loopback address unless
     /// `metrics_from_network` is true. Absent: none.

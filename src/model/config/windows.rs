@@ -1,4 +1,4 @@
-//! Where Windows has the configuration and the password file. The command and the key storage provider look in the same places.
+//! Paths of the configuration and password files on Windows, shared by the CLI and the key storage provider.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -12,12 +12,13 @@ fn below(variable: &str) -> Option<PathBuf> {
     Some(PathBuf::from(folder).join("Strongroom").join("config.toml"))
 }
 
-/// The file of this account.
+/// The path of the per-user configuration file.
 pub fn of_account() -> Option<PathBuf> {
     below("APPDATA")
 }
 
-/// The file of the whole machine. The install script makes its folder, for administrators and the system alone.
+/// The path of the machine-wide configuration file. The install script creates its directory, accessible only to
+/// administrators and the system.
 pub fn of_machine() -> Option<PathBuf> {
     below("ProgramData")
 }

@@ -71,8 +71,8 @@ pub(super) fn wrap_plain(key: Arc<Key>, params: Params, direction: Direction) ->
     key_wrap(key, &params, false, direction)
 }
 
-/// Wraps a key by RFC 3394, which takes 16 bytes or more and only multiples of 8: zeros fill up the key (PKCS#11 3.2
-/// §6.13.7).
+/// Wraps a key by RFC 3394, which needs at least 16 bytes in multiples of 8, so the key is padded with zeros (PKCS#11
+/// 3.2 §6.13.7).
 pub(super) fn wrap_key_plain(key: &Arc<Key>, params: Params, plain: &[u8]) -> Result<Secret> {
     check_iv(&params, false)?;
     if plain.len() >= 16 && plain.len().is_multiple_of(8) {
@@ -107,8 +107,8 @@ pub(super) fn wrap_padded(key: Arc<Key>, params: Params, direction: Direction) -
     key_wrap(key, &params, true, direction)
 }
 
-/// RFC 3394 over data with PKCS#7 padding: 1 to 8 bytes, up to a multiple of 8. Unwrapped data is authentic, so an
-/// error about its padding reveals nothing. `longest` is the most padding that unwrapping accepts.
+/// RFC 3394 over data with PKCS#7 padding: 1 to 8 bytes, up to a multiple of 8. Unwrapped data is authentic, so a
+/// padding error reveals nothing. `max_padding` is the longest padding that unwrapping accepts.
 fn key_wrap_filled(
     key: Arc<Key>,
     params: &Params,

@@ -23,7 +23,7 @@ const READS: u64 = 80;
 pub struct Unapproved(pub Error, pub &'static str);
 
 impl Unapproved {
-    /// The error on a slot that serves nothing else.
+    /// Converts to the error that a slot with `approved_only` returns.
     pub fn refused(self) -> Error {
         self.0.because(format_args!("{} (the slot has `approved_only = true`)", self.1))
     }
@@ -31,7 +31,7 @@ impl Unapproved {
 
 type Verdict = Result<(), Unapproved>;
 
-/// A call that is checked.
+/// An operation to check for approval (a "service" in FIPS 140-3).
 pub struct Service<'a> {
     pub mechanism: &'a Mechanism,
     /// The CKA_ flag that its key needs; 0 without a key.
@@ -121,7 +121,8 @@ fn hash_strength(mechanism: u64) -> Option<u64> {
     })
 }
 
-/// SHA-1 is still approved for everything but new signatures.
+/// Whether the hash is approved for key derivation and transport. SHA-1 is still approved for everything but new
+/// signatures.
 fn makes_keys(hash: Hash) -> bool {
     hash.is_nist() || hash == Hash::Sha1
 }

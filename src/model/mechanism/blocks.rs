@@ -1,4 +1,4 @@
-//! Block ciphers in ECB and CBC mode, in parts, with padding or without. `aes` and `triple_des` bring the ciphers.
+//! Multi-part ECB and CBC, with optional PKCS#7 padding. `aes` and `triple_des` supply the block ciphers.
 
 use super::Transform;
 use strongroom_base::error::{Error, Result};
@@ -11,17 +11,17 @@ pub trait BlockMode<const BLOCK: usize> {
     fn update(&mut self, input: &[u8], out: &mut [u8]) -> Result<()>;
 }
 
-/// ECB and CBC in parts: whole blocks go through, the rest waits.
+/// A multi-part ECB or CBC operation. Whole blocks are processed at once, and the remainder is buffered.
 pub struct Blocks<C, const BLOCK: usize> {
     cipher: C,
     direction: Direction,
     /// The IV of a cipher with padding, which is CBC; `None` without padding.
     iv: Option<Vec<u8>>,
     waiting: Zeroizing<[u8; BLOCK]>,
-    /// How many bytes wait.
+    /// The number of bytes in the buffer.
     held: usize,
-    /// The waiting block is already decrypted: it is the last one so far of a padded decryption. So the exact length of
-    /// the end is known before the caller asks for it, and a buffer of that length is enough.
+    /// Whether the buffered block is already decrypted. It is the latest block of a padded decryption, decrypted early
+    /// so that the exact final length is known and a buffer of that length suffices.
     opened: bool,
 }
 
@@ -44,13 +44,13 @@ impl<C: BlockMode<BLOCK> + Send + 'static, const BLOCK: usize> Blocks<C, BLOCK> 
         self.iv.is_some() && self.direction == Direction::Decrypt
     }
 
-    /// Keeps bytes for later. They fit into the waiting block, because all others go through at once (`through`).
+    /// Appends bytes to the buffer. They fit, because all others are processed at once (`output_length`).
     fn wait(&mut self, bytes: &[u8]) {
         self.waiting[self.held..self.held + bytes.len()].copy_from_slice(bytes);
         self.held += bytes.len();
     }
 
-    /// Lets the waiting block through.
+    /// Processes the buffered block into `out`.
     fn release(&mut self, out: &mut [u8]) -> Result<()> {
         if self.opened {
             out.copy_from_slice(&self.waiting[..]);
@@ -61,7 +61,7 @@ impl<C: BlockMode<BLOCK> + Send + 'static, const BLOCK: usize> Blocks<C, BLOCK> 
         Ok(())
     }
 
-    /// Decrypts a whole block that waits because it may hold the padding.
+    /// Decrypts a full block that is held back because it may contain the padding.
     fn open(&mut self) -> Result<()> {
         if self.is_unpadding() && self.held == BLOCK && !self.opened {
             let sealed = self.waiting.clone();
@@ -71,7 +71,7 @@ impl<C: BlockMode<BLOCK> + Send + 'static, const BLOCK: usize> Blocks<C, BLOCK> 
         Ok(())
     }
 
-    /// How many bytes go through now. A padded decryption keeps the last block back.
+    /// Returns how many bytes can be output now. A padded decryption holds the last block back.
     fn through(&self, input: usize) -> usize {
         let all = self.held + input;
         let kept = usize::from(self.is_unpadding() && all > 0);
@@ -115,7 +115,7 @@ impl<C: BlockMode<BLOCK> + Send + 'static, const BLOCK: usize> Transform for Blo
     fn finish_length(&self) -> usize {
         match (self.iv.is_some(), self.direction) {
             (true, Direction::Encrypt) => BLOCK,
-            // An incomplete block or wrong padding will be refused, which needs no room.
+            // An incomplete block or invalid padding will be rejected, which needs no output space.
             (true, Direction::Decrypt) if self.opened => unpadded(&self.waiting).unwrap_or(0),
             _ => 0,
         }
@@ -155,7 +155,7 @@ impl<C: BlockMode<BLOCK> + Send + 'static, const BLOCK: usize> Transform for Blo
 
     fn begin_anew(&mut self) -> Result<()> {
         if let (Some(iv), Direction::Decrypt) = (&self.iv, self.direction) {
-            // CBC decrypts a block with the one before it. After the IV it is where it began.
+            // CBC chains on the previous ciphertext block, so feeding it the IV restores the initial state.
             self.cipher.update(iv, &mut self.waiting[..])?;
             (self.held, self.opened) = (0, false);
         }

@@ -1,9 +1,8 @@
-//! AES-CMAC (PKCS#11 3.2 §6.14; SP 800-38B), with a way to save a running one, which no library has.
+//! AES-CMAC (PKCS#11 3.2 §6.14; SP 800-38B), with a saveable intermediate state, which no library offers.
 //!
-//! A CMAC is a chain of encryptions, so the data before the last block matters only through the chain's value. One
-//! block can stand for all that data: the block that encrypts to this value. Two decryptions compute it from the MAC of
-//! the data so far. A saved state is this block and the last one, and goes on as if these two were the whole message.
-//! the whole message.
+//! CMAC is a chain of encryptions, so the data before the last block matters only through the chaining value. One block
+//! can replace all that data: the block that encrypts to this value. Two decryptions compute it from the MAC of the
+//! data so far. A saved state is this block plus the last one, and resumes as if these two were the whole message.
 
 use super::{Key, Params, Transform};
 use std::sync::Arc;
@@ -20,7 +19,7 @@ struct Mac {
     key: Arc<Key>,
     state: Cmac,
     length: usize,
-    /// The last bytes that came: a whole block, or the beginning of one.
+    /// The last block of input so far, which may be partial.
     last: Block,
     held: usize,
     /// Whether anything came before `last`.
@@ -135,7 +134,7 @@ mod tests {
             let mut whole = [0; BLOCK];
             start().one_shot(&data, &mut whole).unwrap();
             for cut in 0..=data.len() {
-                // What came, in one part and in several.
+                // Feed the prefix in one part and in several.
                 for part in [1, 5, 16, 70] {
                     let (mut first, mut second) = (start(), start());
                     for part in data[..cut].chunks(part) {
@@ -145,7 +144,7 @@ mod tests {
                     assert!(saved.len() <= 2 * BLOCK);
                     second.resumable().unwrap().load(&saved).unwrap();
                     for mut state in [first, second] {
-                        // Saved once more on the way.
+                        // Saving again gives the same state.
                         let again = state.resumable().unwrap().save().unwrap();
                         assert_eq!(again, saved);
                         state.update(&data[cut..], &mut []).unwrap();

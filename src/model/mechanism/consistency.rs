@@ -1,6 +1,6 @@
-//! The pairwise consistency test that FIPS 140-3 wants of a new key pair (IG 10.3.A): one half must accept what the
-//! other makes. AWS-LC's FIPS module does it for RSA and EC by itself. Here it is done for every type of key, and only
-//! in the `fips` build, because it costs as much as two uses of the pair.
+//! The pairwise consistency test that FIPS 140-3 requires for a new key pair (IG 10.3.A). AWS-LC's FIPS module runs it
+//! for RSA and EC. This module runs it for every key type, but only in the `fips` build, because it costs two key
+//! operations.
 
 use super::{Key, Mechanism, Params, find};
 use crate::object::Object;
@@ -8,7 +8,7 @@ use cryptoki_sys::*;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 
-/// `DeviceError` for halves that do not belong together: such a pair must not be used.
+/// Returns `DeviceError` if the public and private keys do not match. Such a pair must not be used.
 pub fn check(public: &Object, private: &Object) -> Result<()> {
     let by = match private.key_type() {
         Some(CKK_RSA) => CKM_SHA256_RSA_PKCS,
@@ -17,7 +17,7 @@ pub fn check(public: &Object, private: &Object) -> Result<()> {
         Some(CKK_ML_DSA) => CKM_ML_DSA,
         Some(CKK_SLH_DSA) => CKM_SLH_DSA,
         Some(CKK_ML_KEM) => CKM_ML_KEM,
-        // Keys that only agree on secrets. Each half has the public value, computed from the private one separately.
+        // Key agreement keys: both objects contain the public value, each computed separately from the private one.
         _ => {
             let [one, other] = [public, private].map(|half| half.bytes(CKA_PUBLIC_KEY_INFO));
             return if one == other { Ok(()) } else { Err(Error::DeviceError) };

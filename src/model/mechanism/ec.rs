@@ -35,8 +35,8 @@ fn sign_raw(key: Arc<Key>, _: Params) -> Result<Box<dyn Transform>> {
     )))
 }
 
-/// `signature` is r || s. Both may lack the leading zeros that they have in common (PKCS#11 3.2 §6.3.1): so Java gives
-/// them, every fourth time on P-521.
+/// Verifies `signature`, which is r || s. Leading zeros common to both may be omitted (PKCS#11 3.2 §6.3.1), as Java
+/// does for one in four P-521 signatures.
 fn verify(key: &Key, digest: &[u8], signature: &[u8]) -> Result<()> {
     let (length, public) = (signature_length(key)?, key.ec_public()?);
     let (r, s) = signature.split_at(signature.len() / 2);

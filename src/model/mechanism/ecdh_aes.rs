@@ -1,6 +1,6 @@
-//! Wraps a key of any size under an elliptic-curve key (PKCS#11 3.2 §6.3.23 to §6.3.25). A new pair on the same curve
-//! agrees with that key on an AES key, which wraps (RFC 5649). The new pair's public point stands before the wrapped
-//! key: bare, or in an OCTET STRING for CKM_ECDH_COF_AES_KEY_WRAP.
+//! ECDH AES key wrap (PKCS#11 3.2 §6.3.23 to §6.3.25). An ephemeral key pair and the wrapping key agree on an AES key,
+//! which wraps the target key (RFC 5649). The ephemeral public point precedes the wrapped key: raw, or in an OCTET
+//! STRING for CKM_ECDH_COF_AES_KEY_WRAP.
 
 use super::import::{plain_octets, point_octets};
 use super::{Key, Mechanism, Params, Shape, montgomery, row};
@@ -21,7 +21,7 @@ fn point_length(key: &Key) -> Result<usize> {
     }
 }
 
-/// The public point of a new pair, and the secret on which the pair agrees with a public key.
+/// Generates an ephemeral key pair, and returns its public point and its shared secret with `key`.
 fn fresh(key: &Key) -> Result<(Vec<u8>, Secret)> {
     if key.class() != CKO_PUBLIC_KEY {
         return Err(Error::KeyTypeInconsistent);
@@ -74,7 +74,7 @@ fn unwrap_after_octets(key: &Arc<Key>, params: Params, wrapped: &[u8]) -> Result
     open(key, params, point, reader.rest())
 }
 
-/// All that can be wrong inside gives one error: showing which step failed would be an oracle.
+/// Unwraps the key. Every decryption failure returns the same error, to avoid an oracle.
 fn open(key: &Arc<Key>, params: Params, point: &[u8], wrapped: &[u8]) -> Result<Secret> {
     if key.class() != CKO_PRIVATE_KEY {
         return Err(Error::KeyTypeInconsistent);

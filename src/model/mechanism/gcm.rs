@@ -19,7 +19,7 @@ struct GcmSeal {
     tag_length: usize,
     /// Kept from one message to the next.
     stream: Option<GcmStream>,
-    /// The stream is at work on this message.
+    /// Whether the stream has been initialised for the current message.
     begun: bool,
     /// This is not the first message.
     again: bool,
@@ -91,8 +91,8 @@ pub(super) fn check_gcm(iv: &Iv, tag_bits: usize) -> Result<()> {
     Ok(())
 }
 
-/// A GCM decryption. It gives nothing before the tag is verified, so it either collects its parts, or takes the data
-/// twice.
+/// A GCM decryption. It releases no plaintext before the tag is verified, so it either buffers its input or takes it in
+/// two passes.
 struct GcmOpen {
     key: Arc<Key>,
     iv: Iv,
@@ -102,15 +102,15 @@ struct GcmOpen {
     twice: Option<Box<Twice>>,
 }
 
-/// A decryption that takes the same parts twice: first it verifies them, then it gives what is in them.
+/// A two-pass decryption: the first pass verifies the tag, and the second returns the plaintext.
 struct Twice {
-    /// Encrypts zeros, which gives what the data was combined with.
+    /// Encrypts zeros to produce the key stream.
     stream: GcmStream,
     /// Encrypts the plaintext again, which gives the tag.
     again: GcmStream,
-    /// The hashes of the parts, as they were the first time.
+    /// The hashes of the parts from the first pass.
     hashes: Vec<Vec<u8>>,
-    /// How many parts came the second time.
+    /// The number of parts decrypted in the second pass.
     given: usize,
     is_right: bool,
 }
@@ -214,9 +214,8 @@ pub(super) fn gcm(key: Arc<Key>, params: Params, direction: Direction) -> Result
     })
 }
 
-/// GCM over data rather than keys. Programs written for AWS CloudHSM pass zeros where they expect the token to put an
-/// IV. If zeros were the IV, all that such a program encrypts would have the same nonce. So they serve as an IV once at
-/// most.
+/// GCM for data rather than keys. Programs written for AWS CloudHSM pass zeros and expect the token to generate the IV.
+/// Using the zeros as the IV would reuse the nonce for every message, so they are accepted once at most.
 pub(super) fn gcm_of_data(key: Arc<Key>, params: Params, direction: Direction) -> Result<Box<dyn Transform>> {
     if direction == Direction::Encrypt && params.has_blank_iv() {
         key.encrypt_under_zeros()?;

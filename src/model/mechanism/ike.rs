@@ -1,7 +1,7 @@
-//! Derives the keys of IKE (PKCS#11 3.2 §6.64), version 1 (RFC 2409) and 2 (RFC 7296): the first key, those made from
-//! it, and one as long as all ciphers need together. The application cuts the last into keys by
-//! CKM_EXTRACT_KEY_FROM_KEY, which needs the switch `joined_keys`. Version 1 itself cuts a key where there is no seed;
-//! for a hidden key that needs the switch, too.
+//! IKE key derivation (PKCS#11 3.2 §6.64) for IKEv1 (RFC 2409) and IKEv2 (RFC 7296): SKEYID or SKEYSEED, the keys
+//! derived from it, and the expanded key material. The application splits the key material with
+//! CKM_EXTRACT_KEY_FROM_KEY, which needs the switch `joined_keys`. Without a seed, IKEv1 truncates the base key; if
+//! that key is unreadable, this needs the switch too.
 
 use super::kdf::{BASES, SIZES};
 use super::params::{Ike, Prf};
@@ -19,7 +19,7 @@ fn fitted(key: &[u8], of_zeros: &Keyed) -> Result<Secret> {
     if key.len() == BLOCK { Ok(key.into()) } else { of_zeros.run(key) }
 }
 
-/// Calls `work` with the pseudo-random function under a key.
+/// Calls `f` with the PRF initialised with `key`.
 fn under<T>(prf: Prf, key: &[u8], work: impl FnOnce(&Keyed) -> Result<T>) -> Result<T> {
     match prf {
         Prf::Hmac(hash) => work(&Keyed::Hmac(Hmac::new(hash, key))),

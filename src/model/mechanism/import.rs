@@ -1,4 +1,5 @@
-//! Checks key material by class and key type, wherever it comes from, and computes the attributes that follow from it.
+//! Validates imported, unwrapped and derived key material by class and key type, and computes the attributes that
+//! depend on it.
 
 use super::key::{bits, curve, digits, rsa_parts, rsa_public};
 use super::secret::LONGEST;
@@ -14,9 +15,9 @@ use strongroom_crypto::{
 
 const PRINTABLE_STRING: u8 = 0x13;
 
-/// Checks key material that the caller brought (C_CreateObject): lengths, curves, and that the parts belong together.
-/// Returns what follows from it: CKA_MODULUS_BITS, missing CRT values, CKA_VALUE_LEN, CKA_PUBLIC_KEY_INFO,
-/// CKA_CHECK_VALUE. Nothing follows for an object that is no key.
+/// Validates key material passed to C_CreateObject: lengths, curves, and the consistency of its components. Returns the
+/// computed attributes: CKA_MODULUS_BITS, missing CRT values, CKA_VALUE_LEN, CKA_PUBLIC_KEY_INFO, CKA_CHECK_VALUE.
+/// Returns none for an object that is not a key.
 pub fn examine(object: &Object) -> Result<Material> {
     let Some(key_type) = object.key_type() else { return certificate_hash(object).map(|()| Vec::new()) };
     let material = material_of(object, key_type)?;
@@ -79,8 +80,8 @@ fn material_of(object: &Object, key_type: u64) -> Result<Material> {
     }
 }
 
-/// Fails if the hash of a certificate has not the length that its algorithm gives. An algorithm that is not here
-/// passes.
+/// Fails if the length of CKA_HASH_OF_CERTIFICATE does not match its hash algorithm. An unsupported algorithm is
+/// accepted.
 fn certificate_hash(object: &Object) -> Result<()> {
     let (hash, algorithm) = (object.bytes(CKA_HASH_OF_CERTIFICATE), object.number(CKA_NAME_HASH_ALGORITHM));
     let digest = algorithm.and_then(|id| super::find(id).ok()).and_then(|row| row.digest);
@@ -92,8 +93,8 @@ fn certificate_hash(object: &Object) -> Result<()> {
     }
 }
 
-/// An imported RSA key with all its CRT values. Missing ones are computed from n, e and d; primes that the caller gave
-/// must then be the key's.
+/// Completes an imported RSA key by computing missing CRT values from n, e and d. Any primes that the caller supplied
+/// must match.
 fn completed(mut parts: RsaParts) -> Result<RsaParts> {
     if parts.public.public_exponent.is_empty() {
         parts.public.public_exponent = public_exponent(&parts)?;
@@ -108,8 +109,8 @@ fn completed(mut parts: RsaParts) -> Result<RsaParts> {
     if given.into_iter().any(stray) { Err(Error::AttributeValueInvalid) } else { Ok(whole) }
 }
 
-/// The public exponent of a key that came without it (the standard asks for n and d alone). It is one of the usual
-/// exponents, found by whether it undoes what d does to a number; else `TemplateIncomplete`.
+/// Recovers the public exponent of a key imported without it (the standard requires only n and d). Tries the common
+/// exponents for one that inverts d, and returns `TemplateIncomplete` if none does.
 fn public_exponent(parts: &RsaParts) -> Result<Vec<u8>> {
     const USUAL: [&[u8]; 5] = [&[1, 0, 1], &[3], &[17], &[5], &[1, 1]];
     let modulus = &parts.public.modulus;
@@ -124,15 +125,15 @@ fn public_exponent(parts: &RsaParts) -> Result<Vec<u8>> {
     USUAL.into_iter().find(fits).map(<[u8]>::to_vec).ok_or(Error::TemplateIncomplete)
 }
 
-/// Fails if a public point that came with a private key is not the key's own.
+/// Fails if the public point supplied with a private key does not match that key.
 fn same_point(material: &Material, point: &[u8]) -> Result<()> {
     let own = (CKA_EC_POINT, Value::Bytes(der::element(OCTET_STRING, &[point])));
     if material.contains(&own) { Ok(()) } else { Err(Error::AttributeValueInvalid) }
 }
 
-/// Unwrapped bytes without the zeros that CKM_AES_KEY_WRAP appended to reach a multiple of 8. A private key's encoding
-/// has its length; for a secret key the template may give it (`said`). Any other bytes after the key stay, and make it
-/// invalid.
+/// Strips the zero padding that CKM_AES_KEY_WRAP appended to reach a multiple of 8. A private key's encoding contains
+/// its length; for a secret key the template may specify it (`declared_length`). Any other trailing bytes are kept, and
+/// make the key invalid.
 pub fn without_fill(class: u64, mut bytes: Secret, said: Option<usize>) -> Secret {
     let length = match class {
         CKO_PRIVATE_KEY => Reader::new(&bytes).take_whole(SEQUENCE).map(<[u8]>::len),
@@ -148,8 +149,8 @@ pub fn without_fill(class: u64, mut bytes: Secret, said: Option<usize>) -> Secre
     bytes
 }
 
-/// Material of a (class, key type) from unwrapped or derived bytes. `WrappedKeyInvalid` when the
-/// bytes are not such a key.
+/// Parses unwrapped or derived bytes into the key material of a class and key type. Returns `WrappedKeyInvalid` if they
+/// are not such a key.
 pub fn from_bytes(class: u64, key_type: u64, bytes: &Secret) -> Result<Material> {
     if class == CKO_SECRET_KEY {
         return secret(key_type, bytes.clone()).map(Material::from);
@@ -201,13 +202,13 @@ pub fn lengths(key_type: u64) -> &'static [usize] {
     }
 }
 
-/// A secret key's length and value. Errors of [`check_secret`].
+/// Returns CKA_VALUE_LEN and CKA_VALUE of a secret key. Fails as [`check_secret`] does.
 pub fn secret(key_type: u64, value: Secret) -> Result<[(AttributeType, Value); 2]> {
     check_secret(key_type, &value)?;
     Ok([(CKA_VALUE_LEN, Value::Ulong(value.len() as u64)), (CKA_VALUE, Value::Secret(value))])
 }
 
-/// `AttributeValueInvalid` for a value that no secret key of this type has.
+/// Returns `AttributeValueInvalid` if the value is not valid for a secret key of this type.
 pub fn check_secret(key_type: u64, value: &Secret) -> Result<()> {
     let valid = match key_type {
         CKK_AES => matches!(value.len(), 16 | 24 | 32),
@@ -262,7 +263,7 @@ pub(super) fn ec_public_material(curve: Curve, point: &[u8]) -> Material {
     ]
 }
 
-/// The scalar is stored as long as a field element, whatever length it came in.
+/// Returns the attributes of an EC private key. The scalar is padded to the length of a field element.
 pub(super) fn ec_private_material(curve: Curve, scalar: &[u8]) -> Result<Material> {
     let point = ec::PrivateKey::new(curve, scalar)?.public_point()?;
     let (digits, mut value) = (digits(scalar), Secret::zeroed(curve.field_length()));
@@ -282,7 +283,8 @@ pub(super) fn public_half(oid: &[u8], point: &[u8]) -> Material {
     ]
 }
 
-/// The material of an Edwards or Montgomery private key. If its template gives a point, that must be the key's.
+/// Returns the material of an Edwards or Montgomery private key, after checking that a point in its template matches
+/// the key.
 pub(super) fn beside_point(object: &Object, length: usize, material: Material) -> Result<Material> {
     let given = object.bytes(CKA_EC_POINT);
     if !given.is_empty() {
@@ -291,7 +293,7 @@ pub(super) fn beside_point(object: &Object, length: usize, material: Material) -
     Ok(material)
 }
 
-/// Both halves of a new pair (public, private) on the curve that the public template names.
+/// Returns the (public, private) material of a new key pair on the curve that the public template names.
 pub(super) fn pair(public: &Object, mut private: Material) -> (Material, Material) {
     let tells = |kind| matches!(kind, CKA_EC_POINT | CKA_PUBLIC_KEY_INFO);
     let half = private.iter().filter(|(kind, _)| tells(*kind)).cloned().collect();
@@ -299,7 +301,7 @@ pub(super) fn pair(public: &Object, mut private: Material) -> (Material, Materia
     (half, private)
 }
 
-/// The error for a CKA_EC_PARAMS that matches no curve here: either it names another curve, or none at all.
+/// Returns the error for an unsupported CKA_EC_PARAMS, depending on whether it names a curve at all.
 pub(super) fn unknown_curve(params: &[u8]) -> Error {
     let named = [OID, PRINTABLE_STRING].iter().any(|tag| {
         let mut reader = Reader::new(params);

@@ -1,5 +1,5 @@
-//! Derives keys by putting keys and data together, or by cutting a key (PKCS#11 3.2 §6.43). This needs the switch
-//! `joined_keys`: whoever may derive in this way can read the base key piece by piece.
+//! Key derivation by concatenation, XOR and extraction (PKCS#11 3.2 §6.43). It needs the switch `joined_keys`, because
+//! these mechanisms let a caller read the base key piece by piece.
 
 use super::kdf::BASES;
 use super::secret::LONGEST;
@@ -8,13 +8,13 @@ use crate::config::Switch;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
 
-/// The other half: data, or another key's value.
+/// Returns the second operand: data, or another key's value.
 fn other(params: &Params) -> Result<&[u8]> {
     let Params::Other(input) = params else { return Err(Error::MechanismParamInvalid) };
     input.bytes()
 }
 
-/// The leading bytes, as many as the new key needs.
+/// Truncates derived bytes to the length of the new key.
 pub(super) fn cut(mut whole: Secret, length: Option<usize>) -> Result<Secret> {
     let length = length.unwrap_or(whole.len());
     if length > whole.len() {
@@ -28,7 +28,7 @@ fn xored(key: &[u8], data: &[u8]) -> Secret {
     Secret::from(key.iter().zip(data).map(|(key, data)| key ^ data).collect::<Vec<u8>>())
 }
 
-/// The bits from a position on. The first bit of a byte is its highest; after the last bit comes the first again.
+/// Extracts bits from a position on, most significant bit first, wrapping around at the end of the key.
 fn extracted(key: &Key, params: &Params, length: Option<usize>) -> Result<Secret> {
     let Params::BitPosition(first) = params else { return Err(Error::MechanismParamInvalid) };
     let (value, length) = (key.value(), length.ok_or(Error::TemplateIncomplete)?);

@@ -48,8 +48,8 @@ fn hkdf(key: &Arc<Key>, params: Params, length: Option<usize>) -> Result<Secret>
     }
 }
 
-/// The fields of a parameter, as the mode understands them. The field that the standard makes mandatory must be there,
-/// and each number at most once.
+/// Converts the data parameters to the fields of the KDF mode. The iteration variable must occur exactly once, the
+/// counter and length at most once.
 fn fields<'a>(kdf: &'a Kdf, counter_mode: bool) -> Result<Vec<Field<'a>>> {
     let one = |field: &'a KdfField| {
         Ok(match field {
@@ -87,7 +87,7 @@ fn sp800_108(
     }
 }
 
-/// Derives like `sp800_108`, but HMAC takes AES keys, too.
+/// Like `sp800_108`, but also accepts AES keys for HMAC.
 pub(super) fn sp800_108_of_any(
     key: &Arc<Key>,
     params: Params,
@@ -107,7 +107,8 @@ pub(super) fn sp800_108_of_any(
     sp800_108::derive(&prf, &mode, &fields, &lengths)
 }
 
-/// The most iterations of PBKDF2 for a client of a service: some seconds. Nothing ends them when the client is gone.
+/// The PBKDF2 iteration limit for clients of a service. It amounts to a few seconds, and the computation is not
+/// cancelled if the client disconnects.
 const MOST_FOR_CLIENTS: u64 = 1 << 24;
 
 fn pbkdf2(params: Params, template: &Object) -> Result<Secret> {

@@ -1,4 +1,4 @@
-//! A key ready to use: the object, and its material parsed once at first use.
+//! [`Key`]: a decrypted object together with its key material, which is parsed on first use and cached.
 
 use super::nonces::Nonces;
 use crate::mechanism::import::{point_octets, unknown_curve};
@@ -29,8 +29,8 @@ pub struct Key {
     nonces: OnceCell<Arc<Nonces>>,
 }
 
-/// The facts that every use of a key needs, looked up once: searching the attributes each time cost more than
-/// encrypting a kilobyte.
+/// Attributes that every use of a key needs, cached because searching for them each time cost more than encrypting a
+/// kilobyte.
 struct Facts {
     class: u64,
     key_type: Option<u64>,
@@ -56,7 +56,7 @@ impl Facts {
     }
 }
 
-/// An HMAC state that has taken the key. It is kept for the hash that the key was first used with.
+/// A keyed HMAC state, cached for the hash that the key was first used with.
 enum Keyed {
     Named(Hash, Hmac),
     /// With SHA-512/t, and t in bits.
@@ -92,7 +92,7 @@ pub(super) fn bits(number: &[u8]) -> u64 {
     8 * number.len() as u64 - number.first().map_or(0, |b| u64::from(b.leading_zeros()))
 }
 
-/// The RSA public half of an object.
+/// Returns the RSA public key of an object.
 pub(super) fn rsa_public(object: &Object) -> RsaPublic {
     let plain = |kind| digits(object.bytes(kind)).to_vec();
     RsaPublic { modulus: plain(CKA_MODULUS), public_exponent: plain(CKA_PUBLIC_EXPONENT) }
@@ -112,8 +112,8 @@ pub(super) fn rsa_parts(object: &Object) -> RsaParts {
     }
 }
 
-/// The curve of an EC object. `CurveNotSupported` if it names a curve that is not here, `DomainParamsInvalid` if it
-/// names none.
+/// Returns the curve of an EC object: `CurveNotSupported` for an unsupported curve, `DomainParamsInvalid` if it names
+/// none.
 pub(super) fn curve(object: &Object) -> Result<Curve> {
     let params = object.bytes(CKA_EC_PARAMS);
     Curve::from_params(params).ok_or_else(|| unknown_curve(params))
@@ -147,7 +147,7 @@ impl Key {
         }
     }
 
-    /// The same key with other attributes. It keeps its count of nonces.
+    /// Returns the same key with different attributes. Both share the nonce counter.
     pub fn changed(&self, object: Object) -> Key {
         Key { nonces: OnceCell::with_value(Arc::clone(self.shared_nonces())), ..Key::new(object) }
     }
@@ -164,7 +164,7 @@ impl Key {
         &self.object
     }
 
-    /// CKA_UNIQUE_ID: what the audit log calls it.
+    /// CKA_UNIQUE_ID, which identifies the key in the audit log.
     pub fn id(&self) -> Cow<'_, str> {
         match self.object.unique_id() {
             Cow::Borrowed(id) => String::from_utf8_lossy(id),
@@ -349,7 +349,7 @@ impl Key {
         }
     }
 
-    /// An HMAC state that has taken this key.
+    /// Returns an HMAC state initialised with this key.
     pub fn hmac(&self, hash: Hash) -> Hmac {
         let make = || Hmac::new(hash, self.value());
         match &**self.keyed.get_or_init(|| Box::new(Keyed::Named(hash, make()))) {
@@ -358,7 +358,7 @@ impl Key {
         }
     }
 
-    /// An HMAC state with SHA-512/t that has taken this key. `bits` is t.
+    /// Returns an HMAC-SHA-512/t state initialised with this key. `bits` is t.
     pub fn sha512_t_hmac(&self, bits: usize) -> Result<sha512_t::Hmac> {
         let make = || sha512_t::hmac(bits, self.value());
         let keyed = || make().map(|state| Box::new(Keyed::Sha512T(bits, state)));

@@ -1,5 +1,5 @@
-//! What each message of message-based encryption brings (PKCS#11 3.2 §5.9): a nonce, which the token makes unless the
-//! caller gives one, and a tag beside the ciphertext.
+//! Per-message parameters of message-based encryption (PKCS#11 3.2 §5.9): a nonce, which the token generates unless the
+//! caller supplies one, and a detached tag.
 
 use super::Params;
 use super::params::Iv;
@@ -29,18 +29,19 @@ pub struct Message {
     pub data_length: usize,
 }
 
-/// Random nonces have at least so many bits (SP 800-38D §8.2.2).
+/// The minimum number of random bits in a generated nonce (SP 800-38D §8.2.2).
 const RANDOM_BITS: usize = 96;
-/// CCM's nonces may have only 7 bytes. All bits of such a nonce are random, and a key may have fewer of them.
+/// The minimum for CCM, whose nonces can be as short as 7 bytes. Such a nonce is fully random, and a key may use fewer
+/// of them.
 const CCM_BITS: usize = 56;
 
 impl Message {
-    /// Fills in the part of the nonce that the token makes, with new random bits each time. Random nonces differ
-    /// between threads, processes and members of a cluster, and after restarts, forks and restored backups; those of a
-    /// counter in a file would not. `MechanismParamInvalid` for fewer random bits than [`RANDOM_BITS`] ([`CCM_BITS`]).
+    /// Generates the random part of the nonce. Unlike a stored counter, random nonces stay unique across threads,
+    /// processes and cluster members, and after restarts, forks and restores. Returns `MechanismParamInvalid` for fewer
+    /// random bits than [`MIN_RANDOM_BITS`] ([`MIN_CCM_RANDOM_BITS`]).
     ///
-    /// `count` takes nonces from the key's limit. Two bits fewer halve the number of nonces that are unlikely to
-    /// repeat, so a short nonce counts as several.
+    /// `count` charges nonces against the key's limit. Two fewer random bits halve the number of nonces that are
+    /// unlikely to collide, so a short nonce counts as several.
     pub fn make_nonce(&mut self, count: impl FnOnce(u64) -> Result<()>) -> Result<()> {
         let Some(fixed) = self.fixed_bits else { return Ok(()) };
         let least = if self.shape == MessageShape::Ccm && fixed == 0 { CCM_BITS } else { RANDOM_BITS };

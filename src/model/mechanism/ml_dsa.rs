@@ -25,7 +25,7 @@ pub(super) fn generate_pair(_: Params, public: &Object, _: &Object) -> Result<(M
     seeded::generate_pair::<PrivateKey>(parameter_set(public)?, SEED)
 }
 
-/// The choices in a parameter: whether the signature is deterministic, the context, the hash.
+/// Returns the signing options in a parameter: (deterministic, context, hash).
 pub(super) fn choices(params: Params) -> Result<(bool, Vec<u8>, Option<Hash>)> {
     match params {
         Params::None => Ok((false, Vec::new(), None)),
@@ -34,7 +34,7 @@ pub(super) fn choices(params: Params) -> Result<(bool, Vec<u8>, Option<Hash>)> {
     }
 }
 
-/// A message from which the representative is being made; `Gone` when that is done.
+/// The running computation of the message representative; `Finished` once it has been taken.
 enum Message {
     Pure(ml_dsa::Message),
     Hashed(PreHash, PreHasher),
@@ -132,12 +132,12 @@ fn verify(key: Arc<Key>, params: Params, hash: Option<PreHash>) -> Result<Box<dy
     Ok(Box::new(Verification { key, message, context }))
 }
 
-/// The hash that a parameter must name.
+/// Returns the pre-hash that the parameter names, or `MechanismParamInvalid` if there is none.
 pub(super) fn named(hash: Option<Hash>) -> Result<PreHash> {
     hash.map(PreHash::Plain).ok_or(Error::MechanismParamInvalid)
 }
 
-/// Signs data from which the representative follows at once: a digest, or the representative itself.
+/// Signs input that converts directly to the representative: a digest, or the representative itself.
 fn sign_short(
     key: Arc<Key>,
     deterministic: bool,

@@ -67,7 +67,7 @@ use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::{Direction, Edwards, Secret};
 
-/// The attributes that a mechanism gives to an object it makes: key material, and what is computed from it.
+/// The attributes that a mechanism contributes to a new object: key material, and values computed from it.
 pub type Material = Vec<(AttributeType, Value)>;
 
 pub type StartDigest = fn(Params) -> Result<Box<dyn Transform>>;
@@ -82,8 +82,9 @@ pub type Generate = fn(Params, &Object) -> Result<Secret>;
 pub type GeneratePair = fn(Params, &Object, &Object) -> Result<(Material, Material)>;
 pub type Wrap = fn(&Arc<Key>, Params, &[u8]) -> Result<Secret>;
 pub type Unwrap = fn(&Arc<Key>, Params, &[u8]) -> Result<Secret>;
-/// As [`Unwrap`], but wrong padding is no error: it gives some key, always the same one for the same bytes. The slice
-/// has the lengths that a secret key may have, and this key has one of them; an empty slice allows any.
+/// Like [`Unwrap`], but with implicit rejection: invalid padding yields a synthetic key, always the same one for the
+/// same input. The slice lists the valid lengths of a secret key, and the synthetic key has one of them; an empty slice
+/// allows any.
 pub type UnwrapSilently = fn(&Arc<Key>, &[u8], &[usize]) -> Result<Secret>;
 /// `length` is how many bytes the new key needs; `None` asks for all that the mechanism yields. If a call makes several
 /// keys, their bytes follow those of the first.
@@ -93,12 +94,12 @@ pub type Derive = fn(&Arc<Key>, Params, Option<usize>) -> Result<Secret>;
 /// may override.
 pub type PublicHalf = fn(&Key) -> Result<(Template, Template)>;
 
-/// A new shared secret for the holder of the private key: (ciphertext, secret).
+/// Encapsulates a new shared secret to a public key, and returns (ciphertext, secret).
 pub type Encapsulate = fn(&Arc<Key>, Params) -> Result<(Vec<u8>, Secret)>;
-/// From the ciphertext: the shared secret.
+/// Recovers the shared secret from the ciphertext.
 pub type Decapsulate = fn(&Arc<Key>, Params, &[u8]) -> Result<Secret>;
 
-/// One mechanism. It can do what is `Some` here; the CKF_ flags are computed from that.
+/// A row of the mechanism table. It supports the operations that are `Some`, from which its CKF_ flags are computed.
 pub struct Mechanism {
     /// CKM_ number and name.
     pub id: u64,
@@ -128,21 +129,21 @@ pub struct Mechanism {
     pub unwrap: Option<Unwrap>,
     pub unwrap_silently: Option<UnwrapSilently>,
     pub derive: Option<Derive>,
-    /// Derives a data object, which is no secret.
+    /// Derives a data object rather than a secret key.
     pub derive_data: Option<Derive>,
     /// Makes the public key of a private key.
     pub public_half: Option<PublicHalf>,
     pub encapsulate: Option<Encapsulate>,
     pub decapsulate: Option<Decapsulate>,
-    /// The switch without which the token does not have this mechanism.
+    /// The switch that must be on for this mechanism to be available.
     pub needs: Option<Switch>,
-    /// The switch without which the mechanism wraps no keys.
+    /// The switch that must be on to wrap keys with it.
     pub wrap_needs: Option<Switch>,
-    /// The switch without which it unwraps no keys.
+    /// The switch that must be on to unwrap keys with it.
     pub unwrap_needs: Option<Switch>,
 }
 
-/// A row that can do nothing. Each row starts from it and names only what it has.
+/// A row with no operations, used as the base of every other row.
 pub const UNUSED: Mechanism = Mechanism {
     id: 0,
     name: "",
@@ -171,7 +172,7 @@ pub const UNUSED: Mechanism = Mechanism {
     unwrap_needs: None,
 };
 
-/// Makes a row. Its name is that of its id, and what it can do is listed as `field: function`.
+/// Builds a row. Its name is that of its ID, and its operations are listed as `field: function`.
 macro_rules! row {
     ($id:ident, $params:expr, $keys:expr, $sizes:expr, $approved:expr $(, $field:ident: $function:expr)+ $(,)?) => {
         $crate::mechanism::Mechanism {
@@ -226,10 +227,10 @@ pub fn all() -> impl Iterator<Item = &'static Mechanism> {
     FAMILIES.iter().flat_map(|(_, rows)| rows.iter())
 }
 
-/// The standard's numbers end here; vendors' numbers start far above.
+/// The upper bound of standard mechanism numbers. Vendor numbers start far above it.
 const STANDARD: usize = 0x4200;
 
-/// All rows, and for each standard number the place of its row plus one (0: no row).
+/// All rows, and a table from each standard mechanism number to its row's index plus one (0: no row).
 static PLACES: Lazy<(Vec<&'static Mechanism>, Box<[u16; STANDARD]>)> = Lazy::new(|| {
     let rows: Vec<_> = all().collect();
     let mut places = Box::new([0; STANDARD]);
@@ -241,7 +242,7 @@ static PLACES: Lazy<(Vec<&'static Mechanism>, Box<[u16; STANDARD]>)> = Lazy::new
     (rows, places)
 });
 
-/// The row of a mechanism, or `MechanismInvalid`. Every operation asks for one, so it takes a single load.
+/// Returns the row of a mechanism, or `MechanismInvalid`. Every operation calls this, so it is a direct table lookup.
 pub fn find(id: u64) -> Result<&'static Mechanism> {
     let (rows, places) = &*PLACES;
     match usize::try_from(id).ok().and_then(|id| places.get(id)) {
@@ -293,7 +294,7 @@ impl Mechanism {
         self.flags() & !off(self.wrap_needs, CKF_WRAP) & !off(self.unwrap_needs, CKF_UNWRAP)
     }
 
-    /// Whether the mechanism fills up a key with zeros before it wraps the key.
+    /// Whether the mechanism pads a key with zeros before wrapping it.
     pub fn fills_with_zeros(&self) -> bool {
         matches!(self.id, CKM_AES_KEY_WRAP | cloudhsm::KEY_WRAP_NO_PAD)
     }
@@ -315,8 +316,9 @@ impl Mechanism {
         }
     }
 
-    /// The mechanism that makes a pair with this public template. Programs for AWS CloudHSM ask for Ed25519 keys by
-    /// CKM_EC_KEY_PAIR_GEN; the curve in the template shows that they mean CKM_EC_EDWARDS_KEY_PAIR_GEN.
+    /// Returns the mechanism that generates a key pair for this public template. Programs for AWS CloudHSM request
+    /// Ed25519 keys with CKM_EC_KEY_PAIR_GEN; an Edwards curve in the template selects CKM_EC_EDWARDS_KEY_PAIR_GEN
+    /// instead.
     pub fn of_pair(&'static self, public: &Template) -> &'static Mechanism {
         let is_edwards = |(kind, value): &(AttributeType, Value)| {
             *kind == CKA_EC_PARAMS

@@ -1,4 +1,4 @@
-//! X25519 and X448 (PKCS#11 3.2 §6.3, RFC 7748): keys that agree on secrets. The mechanism for that is ECDH, in `ec`.
+//! X25519 and X448 key agreement keys (PKCS#11 3.2 §6.3, RFC 7748). Their ECDH mechanism is in `ec`.
 
 use super::import::{beside_point, pair, plain_octets, public_half, unknown_curve};
 use super::{Key, Material, Mechanism, Params, Shape, row};
@@ -26,7 +26,7 @@ pub(super) fn examine(object: &Object) -> Result<Material> {
     let curve = curve(object)?;
     if object.class() == CKO_PUBLIC_KEY {
         let point = plain_octets(curve.length(), object.bytes(CKA_EC_POINT))?;
-        // With a point of small order, every key agrees on the same secret: zero.
+        // Reject small-order points, which make every shared secret zero.
         curve.agree(&vec![9; curve.length()], point).map_err(|_| Error::AttributeValueInvalid)?;
         return Ok(public_half(curve.oid_der(), point));
     }

@@ -1,10 +1,10 @@
-//! The limits on nonces that a process keeps for each key.
+//! Per-process limits on the nonces used with each key.
 
 use super::Key;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use strongroom_base::error::{Error, Result};
 
-/// After so many random nonces, a repeated one is no longer unlikely enough (SP 800-38D §8.3).
+/// The maximum number of random nonces per key, beyond which a collision is too likely (SP 800-38D §8.3).
 const MOST: u64 = 1 << 32;
 
 #[derive(Default)]
@@ -19,7 +19,7 @@ impl Key {
         self.count_nonces(1)
     }
 
-    /// Counts a short nonce, which takes as much of the limit as `nonces` usual ones.
+    /// Counts a short nonce, which uses as much of the limit as `nonces` full-length ones.
     pub fn count_nonces(&self, nonces: u64) -> Result<()> {
         let made = &self.nonces().made;
         if made.fetch_add(nonces, Ordering::Relaxed) <= MOST - nonces {
@@ -31,8 +31,8 @@ impl Key {
             .because(format_args!("key {} had its 2^32 nonces: rotate it", self.id())))
     }
 
-    /// Allows an encryption under an IV of zeros. `MechanismParamInvalid` the second time, and always for a token
-    /// object: that outlives this process, which alone remembers the first time.
+    /// Permits one encryption with an all-zero IV. Returns `MechanismParamInvalid` the second time, and always for a
+    /// token object, because the first use is only remembered within this process.
     pub fn encrypt_under_zeros(&self) -> Result<()> {
         if !self.is_token() && !self.nonces().zeros.swap(true, Ordering::Relaxed) {
             return Ok(());

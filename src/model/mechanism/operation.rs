@@ -1,8 +1,7 @@
-//! The traits by which `session`, which has the one life cycle of operations, runs any mechanism, and implementations
-//! that most mechanisms share.
+//! The traits through which `session` runs any cryptographic operation, and implementations that most mechanisms share.
 //!
-//! `session` asks for lengths before bytes are written, so that a length query or a buffer that is too small never
-//! changes a running operation. All mechanisms work in parts; those that need their input in one piece collect it.
+//! `session` queries lengths before bytes are written, so a length query or a short buffer never changes a running
+//! operation. All mechanisms support multi-part input; those that need it in one piece buffer it.
 
 use super::Params;
 use strongroom_base::error::{Error, Result};
@@ -14,17 +13,17 @@ use zeroize::Zeroizing;
 
 /// Encrypt, decrypt, digest or sign.
 pub trait Transform: Send {
-    /// The most bytes `update` would give for `input` more bytes now (0 for digest and sign).
+    /// The maximum output of `update` for `input` more bytes (0 for digest and sign).
     fn update_length(&self, _input: usize) -> usize {
         0
     }
-    /// Takes `input`, writes to `out` (at least `update_length` bytes), answers how many.
+    /// Processes `input` into `out` (at least `update_length` bytes), and returns the number of bytes written.
     fn update(&mut self, input: &[u8], out: &mut [u8]) -> Result<usize>;
-    /// The most bytes `finish` would give now.
+    /// The maximum output of `finish` in the current state.
     fn finish_length(&self) -> usize;
     /// Ends the operation; `out` has at least `finish_length` bytes.
     fn finish(&mut self, out: &mut [u8]) -> Result<usize>;
-    /// The most bytes `one_shot` would give for `input` bytes.
+    /// The maximum output of `one_shot` for `input` bytes.
     fn one_shot_length(&self, _input: usize) -> usize {
         self.finish_length()
     }
@@ -33,17 +32,17 @@ pub trait Transform: Send {
         let written = self.update(input, out)?;
         Ok(written + self.finish(&mut out[written..])?)
     }
-    /// By how many bytes the result may be shorter than `one_shot_length` and `finish_length` say, because padding
-    /// goes. Unless this is 0, `finish` can be repeated, and `one_shot` after `begin_anew`.
+    /// How many bytes shorter than `one_shot_length` and `finish_length` the output may be once padding is removed. If
+    /// this is not 0, `finish` can be repeated, and so can `one_shot` after `rewind`.
     fn padding(&self) -> usize {
         0
     }
-    /// Takes back a `one_shot` whose result was too long for the caller.
+    /// Undoes a `one_shot` whose output did not fit the caller's buffer.
     fn begin_anew(&mut self) -> Result<()> {
         Ok(())
     }
-    /// Verifies a part of data that comes twice. For decryptions that give nothing before their end: after
-    /// [`Transform::checked`], `update` gives what is in the same parts.
+    /// Authenticates a part in the first pass of a two-pass decryption. After [`Transform::verify_tag`], `update`
+    /// decrypts the same parts.
     fn check(&mut self, _part: &[u8]) -> Result<()> {
         Err(Error::FunctionNotSupported)
     }
@@ -51,12 +50,12 @@ pub trait Transform: Send {
     fn checked(&mut self, _tag: &[u8]) -> Result<()> {
         Err(Error::FunctionNotSupported)
     }
-    /// Called after the end. Wipes what the run left, and returns whether [`Transform::restart`] may be tried.
+    /// Wipes the state of a finished operation, and returns whether [`Transform::restart`] may be tried.
     fn rest(&mut self) -> bool {
         false
     }
-    /// Starts again after `rest`, as if built anew with the same key. Returns false, and takes nothing from the
-    /// parameters, if it cannot run with them.
+    /// Restarts the operation after `clear`, with the same key. Returns false, leaving the parameters untouched, if it
+    /// cannot run with them.
     fn restart(&mut self, _params: &mut Params) -> bool {
         false
     }
@@ -66,7 +65,7 @@ pub trait Transform: Send {
     }
 }
 
-/// Verify.
+/// A running verification of a signature or MAC.
 pub trait Verifier: Send {
     fn update(&mut self, data: &[u8]) -> Result<()>;
     /// `SignatureInvalid`, or `SignatureLenRange`.
@@ -81,7 +80,7 @@ pub trait Verifier: Send {
     }
 }
 
-/// A cipher that gives as many bytes as it takes, at once: CTR and the like.
+/// A stream cipher such as CTR, whose output is immediate and as long as its input.
 pub struct Stream<F>(pub F);
 
 impl<F: FnMut(&[u8], &mut [u8]) -> Result<()> + Send> Transform for Stream<F> {
@@ -103,7 +102,7 @@ impl<F: FnMut(&[u8], &mut [u8]) -> Result<()> + Send> Transform for Stream<F> {
     }
 }
 
-/// The most bytes that a mechanism which needs its input whole collects over several parts.
+/// The maximum number of bytes buffered for a mechanism that needs its input in one piece.
 const COLLECT_AT_MOST: usize = 1 << 30;
 
 pub(super) fn collect(parts: &mut Zeroizing<Vec<u8>>, more: &[u8]) -> Result<()> {
@@ -115,8 +114,8 @@ pub(super) fn collect(parts: &mut Zeroizing<Vec<u8>>, more: &[u8]) -> Result<()>
     Ok(())
 }
 
-/// A mechanism that takes its input in one piece. `length` gives the output's length for an input's length; `work` does
-/// the work.
+/// Adapts a single-part function to multi-part input by buffering. `length` maps an input length to the output length,
+/// and `f` computes the output.
 pub struct Whole<L, W> {
     length: L,
     work: W,
@@ -129,7 +128,8 @@ impl<L: Fn(usize) -> usize + Send, W: FnMut(&[u8], &mut [u8]) -> Result<usize> +
         Self { length, work, parts: Zeroizing::default(), padding: 0 }
     }
 
-    /// For `work` that removes up to `padding` bytes more than `length` does. It may run more than once.
+    /// Like `new`, for an `f` whose output may be up to `padding` bytes shorter than `length` says. It may run more
+    /// than once.
     pub fn unpadding(padding: usize, length: L, work: W) -> Self {
         Self { padding, ..Self::new(length, work) }
     }
@@ -182,7 +182,7 @@ impl<W: FnMut(&[u8], &[u8]) -> Result<()> + Send> Verifier for WholeVerify<W> {
     }
 }
 
-/// A signature over a digest: hash first, then the work on the digest.
+/// A hash-then-sign operation: hashes the input, then passes the digest to `f`.
 pub struct HashThen<W> {
     context: Context,
     length: usize,
@@ -254,7 +254,7 @@ fn same(expected: &[u8], signature: &[u8]) -> Result<()> {
     if bool::from(expected.ct_eq(signature)) { Ok(()) } else { Err(Error::SignatureInvalid) }
 }
 
-/// A MAC is verified by making it again and comparing in constant time.
+/// Verifies a MAC by recomputing it and comparing in constant time.
 pub struct MacVerify(pub Box<dyn Transform>);
 
 impl Verifier for MacVerify {

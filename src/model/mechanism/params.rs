@@ -1,4 +1,5 @@
-//! Mechanism parameters as owned values; `ffi` fills them by the row's [`Shape`].
+//! Mechanism parameters as owned values. The `pkcs11` crate parses them from C according to the mechanism's
+//! [`ParamShape`].
 
 use crate::object::Template;
 use strongroom_base::error::{Error, Result};
@@ -6,7 +7,7 @@ use strongroom_crypto::derive::Agreement;
 use strongroom_crypto::sp800_108::Number;
 use strongroom_crypto::{Hash, Secret};
 
-/// What the parameter of a mechanism looks like in C.
+/// The C type of a mechanism's parameter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shape {
     /// No parameter. Whatever the caller passes in its place is ignored.
@@ -199,7 +200,7 @@ pub enum Params {
 }
 
 impl Params {
-    /// Whether the IV of AES-GCM is 12 zeros. Some programs mean by it that the token shall put an IV there.
+    /// Whether the AES-GCM IV is 12 zeros, which some programs use to ask the token to generate an IV.
     pub fn has_blank_iv(&self) -> bool {
         matches!(self, Params::Gcm { iv, .. } if iv.is_blank())
     }
@@ -209,9 +210,9 @@ impl Params {
         matches!(self, Params::Gcm { iv, .. } if iv.is_made())
     }
 
-    /// How a pseudo-random function runs over the values of keys; `None` if it does not. If it runs over nothing else
-    /// (`alone`), its result is also a step of other derivations. If it is a cipher's MAC (`by_cipher`), whoever has
-    /// the cipher's key can compute the values from the result.
+    /// Describes how key values are used as PRF input; `None` if they are not. If they are the only input
+    /// (`keys_only`), the output is also an intermediate value of other derivations. If the PRF is a cipher-based MAC
+    /// (`is_cipher_mac`), anyone with the cipher's key can recover the values from the output.
     pub fn runs_over_keys(&self) -> Option<OverKeys> {
         let (prf, keys, alone) = match self {
             Params::Ike(ike) => {
@@ -262,7 +263,7 @@ impl Params {
     }
 }
 
-/// See [`Params::runs_over_keys`].
+/// How key values are used as PRF input. See [`Params::prf_key_input`].
 pub struct OverKeys {
     pub alone: bool,
     pub by_cipher: bool,
@@ -293,7 +294,7 @@ impl Input {
     }
 }
 
-/// A secret that TLS 1.2's pseudo-random function makes. `seed` begins with the label.
+/// Parameters for deriving a secret with the TLS 1.2 PRF. `seed` begins with the label.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TlsSecret {
     pub hash: Hash,
@@ -312,15 +313,15 @@ pub struct TlsKeys {
     pub vector: usize,
 }
 
-/// The parameter of an IKE derivation: the pseudo-random function runs over the values of `keys`, then over `data`.
+/// Parameters of an IKE derivation. The PRF input is the values of `keys`, followed by `data`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ike {
     pub prf: Prf,
     pub keys: Vec<Input>,
     pub data: Vec<u8>,
-    /// Swaps the two: `keys` and `data` are the function's key, and it runs over the base key.
+    /// Swaps the roles: `keys` and `data` form the PRF key, and the base key is the PRF input.
     pub data_as_key: bool,
-    /// What the new key is unless its template says otherwise. If this is empty, the template must name the key type.
+    /// Default attributes of the derived key. If empty, the template must name the key type.
     pub makes: Template,
 }
 
@@ -379,7 +380,7 @@ impl KdfField {
     }
 }
 
-/// An IV. It needs no allocation up to 16 bytes, and few are longer.
+/// An IV, stored inline if it has at most 16 bytes, as most do.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Iv {
     /// The whole IV, if it is longer than `short`.
@@ -391,7 +392,7 @@ pub struct Iv {
 }
 
 impl Iv {
-    /// Takes an IV that the token made.
+    /// Sets an IV that the token generated.
     pub fn set_made(&mut self, bytes: &[u8]) {
         self.set(bytes);
         self.made = true;
@@ -406,7 +407,7 @@ impl Iv {
         **self == [0; 12] && !self.made
     }
 
-    /// Takes the bytes in place: an IV that was just written byte by byte is slow to move as a whole.
+    /// Sets the bytes in place, because moving an IV that was just written byte by byte is slow.
     pub fn set(&mut self, bytes: &[u8]) {
         self.made = false;
         match self.short.get_mut(..bytes.len()) {

@@ -1,5 +1,5 @@
-//! CKM_PUB_KEY_FROM_PRIV_KEY (PKCS#11 3.2 §6.43): makes the public key of a private key that came without one, as in
-//! many key files. To add a type of key, add an arm in [`half`].
+//! CKM_PUB_KEY_FROM_PRIV_KEY (PKCS#11 3.2 §6.43): derives the public key of a private key that was imported without
+//! one, as from many key files. To add a key type, add an arm in [`public_key_templates`].
 
 use super::{Key, Mechanism, Shape, row};
 use crate::object::{AttributeType, Template, Value};

@@ -15,7 +15,7 @@ use strongroom_crypto::{Direction, Hash, RsaParts, Secret, rsa};
 
 const KEYS: &[u64] = &[CKK_RSA];
 const MADE: (u64, u64) = (2048, 8192);
-/// Sizes of new keys are multiples of so many bits: AWS-LC makes no others.
+/// Sizes of generated keys must be multiples of this many bits, as AWS-LC requires.
 const STEP: u64 = 128;
 const USED: (u64, u64) = (1024, 8192);
 
@@ -77,7 +77,7 @@ fn public_block(
     )))
 }
 
-/// A decryption. Its output is at least `spare` bytes shorter than a block.
+/// Starts a decryption whose output is at least `overhead` bytes shorter than a block.
 fn decryption(
     key: Arc<Key>,
     spare: usize,
@@ -115,7 +115,7 @@ fn verification(
     Ok(Box::new(WholeVerify::new(move |data, signature| work(key.rsa_public()?, data, signature))))
 }
 
-/// A block as long as the modulus, with zeros on the left: the input of CKM_RSA_X_509.
+/// Left-pads data with zeros to the length of the modulus, as CKM_RSA_X_509 requires.
 fn filled(data: &[u8], length: usize) -> Result<Vec<u8>> {
     let start = length.checked_sub(data.len()).ok_or(Error::DataLenRange)?;
     let mut block = vec![0; length];
@@ -187,7 +187,7 @@ fn raw_verify(key: Arc<Key>, _: Params) -> Result<Box<dyn Verifier>> {
     })
 }
 
-/// A public operation that returns the data in a signature: at least `spare` bytes less than a block.
+/// Starts a verify-recover operation whose output is at least `overhead` bytes shorter than a block.
 fn recovery(
     key: Arc<Key>,
     spare: usize,

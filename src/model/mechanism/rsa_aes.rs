@@ -34,7 +34,7 @@ pub fn unwrap(key: &Arc<Key>, params: Params, wrapped: &[u8]) -> Result<Secret> 
         .split_at_checked(private.length())
         .filter(|(_, rest)| rest.len() >= 16 && rest.len().is_multiple_of(8))
         .ok_or(Error::EncryptedDataLenRange)?;
-    // All that can be wrong inside gives one error: showing which step failed would be an oracle.
+    // Every decryption failure returns the same error, to avoid an oracle.
     let between = private.decrypt_oaep(hash, mgf, &label, first).map_err(inside)?;
     if !matches!(between.len(), 16 | 24 | 32) {
         return Err(Error::EncryptedDataInvalid);

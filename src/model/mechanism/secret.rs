@@ -1,5 +1,4 @@
-//! Secret keys without a cipher of their own: generic secrets (PKCS#11 3.2 §6.15) and HMAC keys
-//! bound to one hash. Random bytes, as many as CKA_VALUE_LEN asks for.
+//! Generation of generic secrets (PKCS#11 3.2 §6.15) and hash-specific HMAC keys: CKA_VALUE_LEN random bytes.
 
 use super::{Mechanism, Shape, row};
 use crate::object::Object;

@@ -1,5 +1,5 @@
-//! Keys that a seed makes for a parameter set (ML-DSA, ML-KEM): the attributes of their objects, and the check of an
-//! imported one. Its seed, expanded key and public key must be of one key, as far as they are given.
+//! Code shared by ML-DSA and ML-KEM, whose keys are expanded from a seed: object attributes and import validation. The
+//! seed, expanded key and public key of an import must be consistent, as far as they are present.
 
 use super::Material;
 use crate::object::{Object, Value};
@@ -8,7 +8,7 @@ use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
 use strongroom_crypto::pkcs8::{self, SeedAndValue};
 
-/// A private key that a seed makes.
+/// A private key that is expanded from a seed.
 pub(super) trait Seeded: Sized {
     type Set: Copy;
     fn from_seed(set: Self::Set, seed: &[u8]) -> Result<Self>;
@@ -19,8 +19,8 @@ pub(super) trait Seeded: Sized {
     fn set(&self) -> (u64, &'static [u8]);
 }
 
-/// What ML-DSA and ML-KEM have alike: their parameter sets by number, and the check of an imported key. The module has
-/// `Set`, `PublicKey` and `PrivateKey` of its own.
+/// Defines the parameter set mapping and import validation for ML-DSA or ML-KEM. The calling module provides `Set`,
+/// `PublicKey` and `PrivateKey`.
 macro_rules! parameter_sets {
     ($($number:ident: $set:ident),+) => {
         /// `TemplateIncomplete` if the object names no parameter set, `ParameterSetNotSupported` if it names an unknown

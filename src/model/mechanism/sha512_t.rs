@@ -16,7 +16,7 @@ fn bits(params: &Params) -> Result<usize> {
     Ok(*bits)
 }
 
-/// A digest or a MAC that runs once.
+/// A digest or MAC whose state is consumed when it finishes.
 struct Once<S> {
     /// `None` after the end.
     state: Option<S>,

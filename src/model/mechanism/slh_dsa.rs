@@ -67,7 +67,7 @@ fn generate_pair(_: Params, public: &Object, _: &Object) -> Result<(Material, Ma
     Ok((half, private_material(&key)))
 }
 
-/// Signs `before`, followed by the data. If the data is a digest, `digest` is the length that it must have.
+/// Signs `prefix` followed by the data. If the data is a digest, `digest` is its required length.
 fn sign_whole(
     key: Arc<Key>,
     before: Vec<u8>,

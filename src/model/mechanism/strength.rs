@@ -6,7 +6,7 @@ use super::key::size;
 use crate::object::Object;
 use cryptoki_sys::*;
 
-/// No key counts as stronger than this, however long it is.
+/// The maximum security strength of any key, in bits.
 const MOST: u64 = 256;
 
 /// The strength that a size reaches, from a table of (smallest size, strength).

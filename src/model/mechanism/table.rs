@@ -42,7 +42,7 @@ fn peers() -> BTreeMap<&'static str, Vec<&'static str>> {
     found
 }
 
-/// What a row can do, in words.
+/// Lists the operations that a mechanism supports, as text.
 pub fn abilities(row: &Mechanism) -> String {
     let words = [
         (CKF_GENERATE, "generate"),

@@ -31,7 +31,7 @@ pub const MASTER_USES: &[u64] = &[
     CKM_TLS12_MAC,
 ];
 
-/// Whether a mechanism derives as TLS 1.2 does, under labels that no MAC of TLS has.
+/// Whether a mechanism is one of the TLS 1.2 derivations, whose labels never collide with those of TLS's MACs.
 pub fn derives(mechanism: &Mechanism) -> bool {
     mechanism.derive.is_some() && ROWS.iter().any(|row| row.id == mechanism.id)
 }
@@ -39,7 +39,8 @@ pub fn derives(mechanism: &Mechanism) -> bool {
 /// The labels of `finished` messages. Their MACs are public, so no key is derived under these labels.
 const FINISHED: [&[u8]; 2] = [b"server finished", b"client finished"];
 
-/// A master secret. If `tells`, the version in RSA's pre-master secret follows it, or zeros if there is none to return.
+/// Derives a master secret. With `with_version`, appends the protocol version from the RSA pre-master secret, or zeros
+/// if it must not be returned.
 fn master(key: &Key, params: &Params, tells: bool) -> Result<Secret> {
     let Params::TlsSecret(TlsSecret { hash, seed, .. }) = params else {
         return Err(Error::MechanismParamInvalid);

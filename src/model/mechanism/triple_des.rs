@@ -1,4 +1,4 @@
-//! Triple DES (PKCS#11 3.2 §6.16), where the switch `triple_des` is on. It wraps no keys.
+//! Triple DES (PKCS#11 3.2 §6.16), available only with the switch `triple_des`. It cannot wrap keys.
 
 use super::blocks::{BlockMode, Blocks};
 use super::operation::MacVerify;
@@ -53,7 +53,7 @@ impl Transform for Mac {
     }
 }
 
-/// `cut`: the parameter gives the MAC's length.
+/// Starts a CMAC. With `truncate`, the parameter specifies the MAC's length.
 fn cmac(key: &Key, params: &Params, cut: bool) -> Result<Box<dyn Transform>> {
     let length = match params {
         Params::None if !cut => BLOCK,

@@ -1,15 +1,14 @@
-//! Finds keys that can be broken although their parts belong together: RSA keys from bad generators, or made to be
-//! broken.
+//! Detects weak RSA keys: small exponents, ROCA moduli and close primes.
 
 use super::key::{bits, digits, rsa_public};
 use crate::object::Object;
 use cryptoki_sys::*;
 
-/// Modulo each of these primes, the moduli of Infineon's RSALib are powers of 65537 (CVE-2017-15361). For all primes at
-/// once, one random modulus in 2^27 is.
+/// Modulo each of these primes, the moduli of Infineon's RSALib are powers of 65537 (CVE-2017-15361). One random
+/// modulus in 2^27 matches for all of them.
 const ROCA_PRIMES: [u32; 17] = [11, 13, 17, 19, 37, 53, 61, 71, 73, 79, 97, 103, 107, 109, 127, 151, 157];
 
-/// What is wrong with an RSA key; `None` for a sound one and for any other object.
+/// Describes the weakness of an RSA key. Returns `None` if none is found, or if the object is not an RSA key.
 pub fn of(object: &Object) -> Option<&'static str> {
     if object.key_type() != Some(CKK_RSA) {
         return None;

@@ -10,7 +10,7 @@ use strongroom_crypto::Secret;
 /// CK_ATTRIBUTE_TYPE, widened.
 pub type AttributeType = u64;
 
-/// What the bytes of an attribute mean.
+/// The data type of an attribute's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shape {
     Bool,
@@ -38,31 +38,31 @@ pub enum Value {
     Template(Template),
 }
 
-/// NSS: marks the two halves of a key pair.
+/// NSS: links the public and private key of a pair.
 pub const CKA_NSS_DB: AttributeType = 0xd5a0_db00;
 /// NSS: the mail address of a certificate.
 pub const CKA_NSS_EMAIL: AttributeType = 0xce53_4352;
-/// Ours: the owner's name. Setting it gives the object to another user. A public object stores the owner's id; for
-/// a private one, the record's header has it.
+/// Vendor attribute: the owner's name. Setting it transfers the object to another user. A public object stores the
+/// owner's ID; a private one has it in the record's header.
 pub const CKA_STRONGROOM_OWNER: AttributeType = CKA_VENDOR_DEFINED as AttributeType | 0x5352_0002;
-/// Ours: the names of the users a key is shared with, one on each line. Never stored: they are the users who have
-/// the object's data key.
+/// Vendor attribute: the names of the users a key is shared with, one per line. Not stored, but computed from the
+/// grantees of the object's data key.
 pub const CKA_STRONGROOM_SHARED_WITH: AttributeType = CKA_VENDOR_DEFINED as AttributeType | 0x5352_0003;
 
-/// Ours: each cryptographic operation with the key is recorded in the audit log (`include/strongroom.h`).
+/// Vendor attribute: each cryptographic operation with the key is recorded in the audit log (`include/strongroom.h`).
 pub const CKA_STRONGROOM_AUDIT_USE: AttributeType = CKA_VENDOR_DEFINED as AttributeType | 0x5352_0001;
 
-/// Ours: nobody uses the key until its owner resumes it.
+/// Vendor attribute: the key cannot be used until its owner resumes it.
 pub const CKA_STRONGROOM_SUSPENDED: AttributeType = CKA_VENDOR_DEFINED as AttributeType | 0x5352_0010;
-/// Ours: counts the versions of a key, from 1.
+/// Vendor attribute: the key's version number, starting at 1.
 pub const CKA_STRONGROOM_VERSION: AttributeType = CKA_VENDOR_DEFINED as AttributeType | 0x5352_0011;
-/// Ours: the CKA_UNIQUE_ID of the first version; empty for a key that was never replaced.
+/// Vendor attribute: the CKA_UNIQUE_ID of the first version; empty for a key that was never rotated.
 pub const CKA_STRONGROOM_SERIES: AttributeType = CKA_VENDOR_DEFINED as AttributeType | 0x5352_0012;
-/// Ours: a newer version replaced this key.
+/// Vendor attribute: a newer version replaced this key.
 pub const CKA_STRONGROOM_RETIRED: AttributeType = CKA_VENDOR_DEFINED as AttributeType | 0x5352_0013;
-/// Ours: when the key came into the token's file (RFC 3339, UTC).
+/// Vendor attribute: when the key was first stored in the token (RFC 3339, UTC).
 pub const CKA_STRONGROOM_MADE_AT: AttributeType = CKA_VENDOR_DEFINED as AttributeType | 0x5352_0014;
-/// Ours: who gave the object to its owner. Stored as the user's id, and read as the name.
+/// Vendor attribute: the user who transferred the object to its owner. Stored as a user ID, and read as a name.
 pub const CKA_STRONGROOM_GIVEN_BY: AttributeType = CKA_VENDOR_DEFINED as AttributeType | 0x5352_0015;
 
 macro_rules! attributes {
@@ -79,11 +79,11 @@ macro_rules! attributes {
             }
         }
 
-        /// The CK_BBOOL attributes, counted.
+        /// Assigns a bit position to each CK_BBOOL attribute.
         #[allow(non_camel_case_types, clippy::upper_case_acronyms)]
         enum Flag { $($flag),+ }
 
-        /// The CK_BBOOL attributes by the place of their bit, sorted by type.
+        /// The CK_BBOOL attributes in the order of their bits, which is also the order of their types.
         pub const FLAGS: &[AttributeType] = &[$($flag),+];
 
         /// One bit for each CK_BBOOL attribute, and 0 for any other. The bits are never stored.
@@ -137,8 +137,8 @@ pub fn name(kind: AttributeType) -> Option<&'static str> {
     row(kind).map(|(name, _)| name)
 }
 
-/// A big integer without its leading zeros, which mean nothing. A program that took the number out of a certificate
-/// has one in front, and others fill it up to whole words. Other attributes keep their bytes as they are.
+/// Strips the leading zeros of big integer attributes, and returns other attributes unchanged. Numbers copied from a
+/// certificate have a sign byte, and some programs pad to whole words.
 pub fn plain(kind: AttributeType, bytes: &[u8]) -> &[u8] {
     let is_number = matches!(
         kind,
@@ -169,9 +169,9 @@ fn ulong(bytes: &[u8]) -> Option<u64> {
 }
 
 impl Value {
-    /// Reads a value from C, in native byte order and with the platform's CK_ULONG. `AttributeTypeInvalid` for an
-    /// unknown type, `AttributeValueInvalid` for a wrong length. Any nonzero byte of a CK_BBOOL is true. Big
-    /// integers become [`plain`]. `ffi` reads nested templates.
+    /// Parses a value from C, in native byte order and with the platform's CK_ULONG. Returns `AttributeTypeInvalid` for
+    /// an unknown type, and `AttributeValueInvalid` for a wrong length. Any nonzero CK_BBOOL is true. Big integers pass
+    /// through [`normalize`]. The `pkcs11` crate reads nested templates.
     pub fn from_c(kind: AttributeType, bytes: &[u8]) -> Result<Value> {
         let invalid = Error::AttributeValueInvalid;
         Ok(match shape(kind).ok_or(Error::AttributeTypeInvalid)? {
@@ -199,7 +199,7 @@ impl Value {
         })
     }
 
-    /// The value as C receives it. `ffi` writes nested templates.
+    /// Encodes the value for C. The `pkcs11` crate writes nested templates.
     pub fn to_c(&self) -> Secret {
         match self {
             Value::Bool(flag) => Secret::from(&[u8::from(*flag)][..]),

@@ -1,4 +1,4 @@
-//! Reads from an X.509 certificate the attributes that a caller left out, and whether it is valid.
+//! Minimal X.509 parsing, to fill in omitted certificate attributes and to check the validity period.
 
 use super::{Object, Value};
 use cryptoki_sys::*;
@@ -32,7 +32,7 @@ pub fn fill(object: &mut Object) -> Result<()> {
     Ok(())
 }
 
-/// Where a moment lies in a certificate's validity period.
+/// The validity status of a certificate at a given time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Period {
     NotYetValid,
@@ -41,7 +41,7 @@ pub enum Period {
 }
 
 impl Period {
-    /// `None`: this is no X.509 certificate.
+    /// Returns the status at `now`, or `None` if this is not an X.509 certificate.
     pub fn of(der: &[u8], now: SystemTime) -> Option<Period> {
         let [begins, ends] = validity(der)?;
         Some(match timestamp(now) {
@@ -99,7 +99,7 @@ pub fn is_ca(der: &[u8]) -> bool {
     ca_flag().is_some_and(|flag| flag != [0])
 }
 
-/// When an X.509 certificate begins and ends to be good, as YYYYMMDDHHMMSSZ. `None`: it is none.
+/// Returns notBefore and notAfter as YYYYMMDDHHMMSSZ, or `None` if this is not an X.509 certificate.
 pub fn validity(der: &[u8]) -> Option<[Vec<u8>; 2]> {
     let mut body = Reader::new(der).sequence()?.sequence()?;
     if body.peek() == Some(0xa0) {

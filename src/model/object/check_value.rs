@@ -1,8 +1,8 @@
-//! CKA_CHECK_VALUE of secret keys: three bytes of an encrypted block of zeros, or of the value's SHA-1 (PKCS#11 3.2
-//! §4.10.2).
+//! CKA_CHECK_VALUE of secret keys: the first three bytes of an encrypted block of zeros, or of the value's SHA-1
+//! (PKCS#11 3.2 §4.10.2).
 //!
-//! Programs make many session keys whose check value nobody reads, so it is computed when somebody does. Keys that are
-//! made on the token have it stored.
+//! Programs create many session keys whose check value is never read, so it is computed on demand. Token objects store
+//! it.
 
 use super::{Object, Value};
 use cryptoki_sys::*;
@@ -31,8 +31,8 @@ pub fn of(object: &Object) -> Value {
     Value::Bytes(compute(object.key_type(), value).unwrap_or_default())
 }
 
-/// Completes a new object. `AttributeValueInvalid` if the caller gave a secret key another check value than its own. An
-/// empty one stays empty: the caller declined it.
+/// Validates or sets the check value of a new object. Returns `AttributeValueInvalid` if the caller supplied a wrong
+/// one for a secret key. An empty one stays empty, because the caller declined it.
 pub fn complete(object: &mut Object) -> Result<()> {
     let given = object.get(CKA_CHECK_VALUE);
     if object.class() != CKO_SECRET_KEY || given.and_then(Value::bytes).is_some_and(<[u8]>::is_empty) {

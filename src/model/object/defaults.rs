@@ -12,7 +12,7 @@ use super::AttributeType;
 use crate::config::Defaults;
 use cryptoki_sys::*;
 
-/// The ways of making an object for which a row holds.
+/// How an object must be created for a row to apply.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Made {
     Anyhow,
@@ -152,7 +152,7 @@ fn rows(token: Defaults) -> &'static [Row] {
     }
 }
 
-/// Whether that token has this default for any kind of object.
+/// Whether the emulated token has this default for any kind of object.
 pub fn gives(token: Defaults, default: (AttributeType, bool)) -> bool {
     rows(token).iter().any(|row| row.gives.contains(&default))
 }

@@ -15,7 +15,7 @@ use super::{AttributeType, Object, Template, Value};
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
 
-/// The deepest nesting of templates. Anything deeper is damage or an attack.
+/// The maximum nesting depth of templates. Anything deeper is corruption or an attack.
 const DEEPEST: usize = 4;
 
 impl Object {
@@ -37,7 +37,7 @@ fn borrowed(template: &Template) -> Vec<(AttributeType, &Value)> {
 
 fn encode(attributes: &[(AttributeType, &Value)]) -> Vec<u8> {
     let size = attributes.iter().map(|(_, value)| 13 + value.bytes().map_or(16, <[u8]>::len)).sum::<usize>();
-    // Room for everything at once: a vector that grows leaves copies of secrets behind.
+    // Reserve the full capacity up front, because reallocation leaves copies of secrets behind.
     let mut out = Vec::with_capacity(size + 4 + nested_size(attributes));
     out.extend_from_slice(&(attributes.len() as u32).to_le_bytes());
     for (kind, value) in attributes {
@@ -132,7 +132,7 @@ mod tests {
             }
         }
 
-        /// A changed byte is refused, or gives an object like others.
+        /// A corrupted byte is either rejected, or decodes to an object that round-trips.
         #[test]
         fn what_is_read_can_be_written(
             attributes in prop::collection::vec((any::<u64>(), any_value()), 1..4),

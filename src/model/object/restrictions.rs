@@ -1,14 +1,14 @@
-//! What owners said of a key's restrictions, in a form that hosts can join.
+//! The restrictions that owners set on a key, as a CRDT that cluster hosts can merge.
 //!
-//! An owner speaks of a whole key (a *family*: all versions), or of one version. Each new statement replaces those that
-//! its author knew. Two hosts that cannot reach each other may say different things. Then both statements stay, and the
-//! stricter one counts, until somebody who knows both says something new. So nobody lifts a restriction that they did
-//! not know of, in whatever order statements arrive.
+//! A statement applies to all versions of a key (its *family*), or to one version. Each new statement replaces those
+//! that its author had seen. Partitioned hosts may make conflicting statements. Both are then kept and the stricter one
+//! applies, until a host that has seen both makes a new one. So no one can lift a restriction that they had not seen,
+//! in whatever order statements arrive.
 //!
-//! (This is an observed-remove set: a statement that is missing on one side was replaced there if that side has heard as
-//! much of its author, and is new to that side otherwise.)
+//! This is an observed-remove set: a statement missing on one side was replaced there if that side's version vector
+//! covers it, and is new to that side otherwise.
 //!
-//! To add a restriction: a row in [`RULES`].
+//! To add a restriction, add a row to [`RULES`].
 
 mod history;
 mod own_values;
@@ -30,10 +30,10 @@ use std::collections::BTreeMap;
 /// The id of a user, a version or a host.
 pub type Name = [u8; 16];
 
-/// Stands for no particular user or version.
+/// The wildcard ID: all users or all versions.
 const ALL: Name = [0; 16];
 
-/// Which value of an attribute forbids more. Dates are digits, so they compare as days do, and no date is no limit.
+/// Which value of an attribute is more restrictive. Dates compare as digit strings, and an empty date means no limit.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stricter {
     /// True, or the later day.
@@ -67,7 +67,7 @@ const RULES: &[Rule] = &[
     rule(CKA_DESTROYABLE, Stricter::Less, true),
 ];
 
-/// Whether an attribute is a restriction. What an owner says of one holds for all versions of the key.
+/// Whether an attribute is a restriction, and therefore applies to all versions of a key.
 pub fn is_one(kind: AttributeType) -> bool {
     RULES.iter().any(|rule| rule.kind == kind)
 }
@@ -94,7 +94,7 @@ fn set(object: &mut Object, kind: AttributeType, value: &[u8]) {
     }
 }
 
-/// Gives a version all restrictions of another version of the same key, where these are stricter.
+/// Copies each restriction from one version of a key to another, where it is stricter.
 pub fn keep(from: &Object, to: &mut Object) {
     for rule in RULES {
         let (one, other) = (bytes(from, rule.kind), bytes(to, rule.kind));
@@ -120,44 +120,44 @@ impl Subject {
     }
 }
 
-/// What a rotation says. The greater one counts: the newer version, and of two equal ones the greater id.
+/// The active version as recorded by a rotation. In a conflict the higher number wins, then the greater ID.
 struct InPlace {
     number: u64,
     version: Name,
-    /// Versions before this number sign no more.
+    /// Versions below this number can no longer sign.
     ended: u64,
 }
 
-/// A value for a restriction. Each has an author, the host where it was said, and a number that only grows there.
+/// A value for a restriction, with the host that wrote it and a number that increases monotonically on that host.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Statement {
     subject: Subject,
     author: Name,
     number: u64,
     value: Vec<u8>,
-    /// Versions to which a statement about all does not apply, because their owner said something else of them.
+    /// Versions exempt from this all-versions statement, because the owner set a different value for them.
     except: Vec<Name>,
 }
 
-/// What a new statement's list of exceptions begins with.
+/// Returns the initial exception list of a new statement.
 fn new_exceptions(kind: AttributeType) -> Vec<Name> {
     is_one(kind).then_some(WRITTEN_TO_VERSIONS).into_iter().collect()
 }
 
-/// The host that speaks, and its time in milliseconds. A host whose file was put back does not count from the same
-/// number again, because time went on.
+/// The host that writes a statement, and its time in milliseconds. Numbering by time keeps a host from reusing numbers
+/// after its file is rolled back.
 #[derive(Clone, Copy, Debug)]
 pub struct Speaker {
     pub host: Name,
     pub now: u64,
 }
 
-/// All that was said of one key.
+/// All restriction statements for one key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Restrictions {
     /// Sorted.
     statements: Vec<Statement>,
-    /// The last number that is known of each author.
+    /// The version vector: the highest statement number seen from each author.
     heard: BTreeMap<Name, u64>,
 }
 
@@ -170,7 +170,7 @@ impl Restrictions {
         self.statements.sort_unstable();
     }
 
-    /// The statements that apply to a version. `subject`: without a version, those about all.
+    /// Returns the statements that apply to the version in `subject`, or the all-versions statements if it has none.
     fn statements_for(&self, subject: Subject) -> impl Iterator<Item = &Statement> {
         let all = Subject { version: ALL, ..subject };
         self.statements.iter().filter(move |one| {
@@ -178,7 +178,7 @@ impl Restrictions {
         })
     }
 
-    /// The strictest value that applies to a version, if anything was said.
+    /// Returns the strictest value that applies to a version, if any is set.
     fn in_force(&self, stricter: Stricter, subject: Subject) -> Option<&[u8]> {
         self.statements_for(subject).map(|one| &one.value[..]).reduce(|one, other| stricter.of(one, other))
     }
@@ -187,13 +187,13 @@ impl Restrictions {
         self.statements.iter().any(|one| (one.subject.kind, one.subject.user) == (kind, user))
     }
 
-    /// A value for all versions, also for those that other hosts make meanwhile or that come back from a backup.
+    /// Sets a value for all versions, including those created concurrently on other hosts or restored from a backup.
     fn say_of_all(&mut self, speaker: Speaker, (kind, user): (AttributeType, Name), value: &[u8]) {
         self.statements.retain(|one| (one.subject.kind, one.subject.user) != (kind, user));
         self.add(speaker, Subject::of_all(kind, user), value, new_exceptions(kind));
     }
 
-    /// Says again what was said of all versions and `is_meant`, with an exception for this one.
+    /// Reissues the all-versions statements that match `filter`, with an exception for this version.
     fn except(&mut self, speaker: Speaker, version: Name, is_meant: impl Fn(&Statement) -> bool) {
         let applies = |one: &Statement| one.subject.version == ALL && !one.except.contains(&version);
         let again: Vec<_> = self.statements.extract_if(.., |one| applies(one) && is_meant(one)).collect();
@@ -203,7 +203,7 @@ impl Restrictions {
         }
     }
 
-    /// A value for one version. What was said of all holds for the others as before.
+    /// Sets a value for one version. All-versions statements still apply to the others.
     fn say_of_one(
         &mut self,
         speaker: Speaker,
@@ -217,7 +217,7 @@ impl Restrictions {
         self.add(speaker, subject, value, new_exceptions(kind));
     }
 
-    /// A new version follows an old one, and is not restricted where that was not.
+    /// Makes a new version inherit the exemptions of its predecessor.
     pub fn follow(&mut self, speaker: Speaker, old: Name, new: Name) {
         self.except(speaker, new, |one| one.except.contains(&old));
     }
@@ -237,7 +237,8 @@ impl Restrictions {
         }
     }
 
-    /// An owner lets a user have a key, or no more. A share that nobody ended before needs no statement.
+    /// Records that the owner shared or unshared the key with a user. Sharing needs no statement unless it was revoked
+    /// before.
     pub fn share(&mut self, speaker: Speaker, user: Name, shared: bool, version: Option<Name>) {
         let subject = (CKA_STRONGROOM_SHARED_WITH, user);
         if !shared || self.is_about(subject.0, user) {
@@ -245,7 +246,7 @@ impl Restrictions {
         }
     }
 
-    /// Whether the owner took this version away from a user.
+    /// Whether the owner revoked a user's access to this version.
     pub fn is_ended(&self, user: Name, version: Name) -> bool {
         let subject = Subject { kind: CKA_STRONGROOM_SHARED_WITH, user, version };
         self.in_force(Stricter::Less, subject) == Some(&[0])
@@ -261,7 +262,7 @@ impl Restrictions {
         self.say_of_all(speaker, (CKA_STRONGROOM_VERSION, ALL), &value);
     }
 
-    /// The version in place, if there was a rotation.
+    /// Returns the recorded active version, if there was a rotation.
     fn place(&self) -> Option<InPlace> {
         let said = self.in_force(Stricter::Greater, Subject::of_all(CKA_STRONGROOM_VERSION, ALL))?;
         let (number, rest) = said.split_first_chunk()?;
@@ -270,7 +271,7 @@ impl Restrictions {
         Some(InPlace { number, version: *version, ended })
     }
 
-    /// The version that a rotation put in its place the last time.
+    /// Returns the ID of the version that the latest rotation activated.
     pub fn in_place(&self) -> Option<Name> {
         self.place().map(|place| place.version)
     }
@@ -280,7 +281,7 @@ impl Restrictions {
         self.statements.retain(|one| one.subject.kind != CKA_STRONGROOM_VERSION);
     }
 
-    /// What a new version says itself holds for it, also where something else was said of all.
+    /// Records a new version's attributes as per-version values where they differ from the restrictions in force.
     pub fn agree(&mut self, speaker: Speaker, object: &Object, version: Name) {
         for rule in RULES {
             let own = bytes(object, rule.kind);
@@ -290,8 +291,8 @@ impl Restrictions {
         }
     }
 
-    /// Whether another version is in the place of this one. If two hosts replaced a key at the same time, one of the
-    /// new versions is in the place of the other.
+    /// Whether another version has superseded this one. If two hosts rotated a key concurrently, one new version
+    /// supersedes the other.
     fn is_replaced(&self, object: &Object, id: Name) -> bool {
         self.place().is_some_and(|place| {
             let own = version::number(object);
@@ -300,7 +301,7 @@ impl Restrictions {
         })
     }
 
-    /// The value of a restriction for a version, if anything was said.
+    /// Returns the value of a restriction for a version, if one is set.
     fn value(&self, rule: &Rule, version: Name) -> Option<&[u8]> {
         self.in_force(rule.stricter, Subject { kind: rule.kind, user: ALL, version })
     }
@@ -311,7 +312,7 @@ impl Restrictions {
         rule.and_then(|rule| self.value(rule, version)) == Some(&[1])
     }
 
-    /// Gives a key the last day that its owner set for this version, if there is one.
+    /// Applies the end date that the owner set for this version, if there is one.
     pub fn apply_last_day(&self, object: &mut Object, id: Name) {
         let subject = Subject { kind: CKA_END_DATE, user: ALL, version: id };
         if let Some(last) = self.in_force(Stricter::Less, subject).filter(|last| !last.is_empty()) {
@@ -319,11 +320,11 @@ impl Restrictions {
         }
     }
 
-    /// A version of the key as it may be used. `id`: its CKA_UNIQUE_ID.
+    /// Applies the restrictions in force to a version of the key. `id` is its CKA_UNIQUE_ID.
     pub fn apply(&self, object: &mut Object, id: Name) {
         for rule in RULES {
             let Some(said) = self.value(rule, id) else { continue };
-            // What a rotation left to an old version never grows.
+            // The grace period of a retired version is never extended.
             let stays = rule.stays || rule.kind == CKA_END_DATE && version::is_retired(object);
             let own = bytes(object, rule.kind);
             set(object, rule.kind, if stays { rule.stricter.of(said, &own) } else { said });
@@ -333,7 +334,7 @@ impl Restrictions {
         }
     }
 
-    /// Takes over what another host knows.
+    /// Merges another host's restrictions into these.
     pub fn join(&mut self, other: &Restrictions) {
         let new = |one: &Statement, to: &Restrictions| {
             to.heard.get(&one.author).is_none_or(|heard| one.number > *heard)
@@ -349,10 +350,10 @@ impl Restrictions {
         }
     }
 
-    /// The stored form. Form 1 (1 byte), the number of authors (4), then for each its id (16) and last number (8). Then
-    /// for each statement the attribute (8), user (16), version (16), author (16), number (8), the length (1) and bytes
-    /// of the value, and the number (4) and ids (16) of the versions that are excepted. A value is 1 or 0, a day, or what
-    /// [`Restrictions::say_place`] or `history.rs` writes.
+    /// Encodes the record: format 1 (1 byte), the number of authors (4), then for each its ID (16) and last number (8).
+    /// Then for each statement the attribute (8), user (16), version (16), author (16), number (8), the length (1) and
+    /// bytes of the value, and the count (4) and IDs (16) of the exempt versions. A value is 1 or 0, a date, or what
+    /// [`Restrictions::set_active_record`] or `history.rs` writes.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = vec![1];
         out.extend_from_slice(&(self.heard.len() as u32).to_le_bytes());
@@ -372,7 +373,7 @@ impl Restrictions {
         out
     }
 
-    /// `None` if the bytes are no restrictions.
+    /// Decodes a record, or returns `None` if it is malformed.
     pub fn decode(bytes: &[u8]) -> Option<Restrictions> {
         fn take<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
             let (taken, after) = rest.split_first_chunk()?;

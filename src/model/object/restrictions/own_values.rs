@@ -34,7 +34,7 @@ pub fn impose(changes: &Template, object: &mut Object) {
 impl Restrictions {
     /// The restrictions for which a version's own attribute is stricter than the record.
     fn exceeded(&self, object: &Object, id: Name) -> impl Iterator<Item = &'static Rule> {
-        // The last day of a retired version is its own in any case.
+        // A retired version always keeps its own end date.
         let rules = liftable().filter(|rule| rule.kind != CKA_END_DATE || !version::is_retired(object));
         rules.filter(move |rule| {
             let own = bytes(object, rule.kind);

@@ -44,7 +44,7 @@ pub struct Rule {
 pub const CREATE: u32 = 1;
 /// C_GenerateKey or C_GenerateKeyPair needs it in the template (footnote 3).
 pub const GENERATE: u32 = 2;
-/// Not in a template of generate, unwrap or derive: the mechanism makes it (footnotes 4 and 6).
+/// Not allowed in a template for generate, unwrap or derive, because the mechanism produces it (footnotes 4 and 6).
 pub const MADE: u32 = 4;
 /// Never in a template: the token computes it (footnotes 2, 4 and 6 together).
 pub const COMPUTED: u32 = 8;
@@ -149,7 +149,7 @@ impl Rules {
         self.0.more.iter()
     }
 
-    /// As [`read`], for an object of these rows, and without copying the value.
+    /// Like [`read`], for an object that these rules apply to, and without copying the value.
     pub fn look<'a>(&self, object: &'a Object, kind: AttributeType) -> Result<Cow<'a, Value>> {
         let rule = self.find(kind).ok_or(Error::AttributeTypeInvalid)?;
         if rule.has(HIDDEN) && object.is_hidden() {
