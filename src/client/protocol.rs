@@ -1,5 +1,5 @@
-//! The framing of the protocol between the library and a service, and its requests. docs/protocol.md describes it. Numbers are
-//! little-endian, and C structures are those of 64-bit Linux.
+//! The wire format between the PKCS#11 library and a service: framing and requests. See docs/protocol.md. Integers are
+//! little-endian, and C structures have the layout of 64-bit Linux.
 
 use crate::transport::incoming::{Incoming, KEPT};
 use cryptoki_sys::CK_RV;
@@ -7,22 +7,24 @@ use std::io::{self, Read};
 use strongroom_base::RoomFor;
 use strongroom_base::error::{Error, Result};
 
-/// The version of this protocol. Those of p11-kit's protocol are far below.
+/// The version byte of this protocol. p11-kit's protocol uses much lower values.
 pub const VERSION: u8 = 0x81;
 
-/// What newer versions will say. The greeting is the same in all versions. 0x82 is left to another protocol.
+/// The version bytes reserved for future versions, which all use the same handshake. 0x82 is the administration
+/// protocol.
 const NEWER: std::ops::RangeInclusive<u8> = 0x83..=0x8f;
 
-/// The first byte of a connection that ends the logins of a user, whose name follows. The answer is their number, in decimal.
+/// The first byte of a connection that ends all logins of a user, whose name follows. The response is the number of
+/// logins ended, in decimal.
 pub const LOG_OUT: u8 = 0xfe;
 
-/// The version that a service and a client speak that says this one: the older of both. `None`: the client speaks another
+/// Negotiates the protocol version with a client: the older of the two. Returns `None` if the client speaks another
 /// protocol.
 pub fn agreed(theirs: u8) -> Option<u8> {
     (theirs == VERSION || NEWER.contains(&theirs)).then_some(VERSION)
 }
 
-/// Checks what a service answered. The error is for people.
+/// Checks the version byte that a service returned. The error is a human-readable message.
 pub fn check(answered: u8) -> std::result::Result<(), &'static str> {
     match answered {
         VERSION => Ok(()),
@@ -31,29 +33,30 @@ pub fn check(answered: u8) -> std::result::Result<(), &'static str> {
     }
 }
 
-/// What a notice has in the place of a return value. Marks follow: they name what the call changed in the token.
+/// Takes the place of the return value in a change notice. It is followed by the write token for what the call changed.
 pub const CHANGED: [u8; 8] = [0xff; 8];
 
-/// The most bytes of marks in one notice.
+/// The maximum length of the write token in a change notice, in bytes.
 pub const MOST_MARKS: usize = 1024;
 
-/// How long a host waits for what another one changed.
+/// How long a host waits for another host's changes to replicate.
 pub const CATCHING_UP: std::time::Duration = std::time::Duration::from_secs(2);
 
-/// A number for one call that makes objects. A call that is made again with the same number makes nothing twice.
+/// The idempotency key of a call that creates objects. A retry with the same key creates no duplicates.
 pub type Number = [u8; 16];
 
-/// A call's number is written as its last memory, at this address, which no memory has.
+/// The idempotency key is sent as the request's last memory region, at this impossible address.
 const NUMBER: u64 = u64::MAX - 15;
-/// The address instead, if the call went to another host before.
+/// Used instead of `IDEMPOTENCY_KEY_ADDRESS` if the request was sent to another host before.
 const NUMBER_SENT_ELSEWHERE: u64 = u64::MAX - 31;
-/// Empty memory at this address, just before the number, asks for a trailer in the response. Older services ignore it.
+/// An empty memory region at this address, just before the idempotency key, requests a trailer in the response. Older
+/// services ignore it.
 const WANTS_TRAILER: u64 = u64::MAX - 47;
 
-/// An application: its number, and a secret that lets further connections join it.
+/// Identifies an application at a service: its number, and a secret that lets further connections join it.
 pub type Application = [u8; 24];
 
-/// Memory of the client: with its content if the function reads it.
+/// A region of the client's memory that a call refers to. It includes the content if the function reads it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Given<'a> {
     pub address: u64,
@@ -61,19 +64,20 @@ pub struct Given<'a> {
     pub content: Option<&'a [u8]>,
 }
 
-/// A call, as the client writes it and the service reads it.
+/// A PKCS#11 call on the wire: function name, integer arguments and memory regions.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Request<'a> {
     pub name: &'a str,
     pub words: Vec<u64>,
     pub memory: Vec<Given<'a>>,
     pub number: Option<Number>,
-    /// Another host got this number and did not answer. This one makes nothing for the token under it.
+    /// Another host received this idempotency key and did not respond. This host must not create token objects under
+    /// it.
     pub was_sent_elsewhere: bool,
     pub wants_trailer: bool,
 }
 
-/// Messages that are being written, one behind the other. The heap wipes them, as all memory that is freed.
+/// A buffer of consecutive outgoing messages. The allocator zeroizes it when it is freed, like all heap memory.
 #[derive(Default)]
 pub struct Writer {
     bytes: Vec<u8>,
@@ -82,11 +86,11 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Makes room for messages with so many bytes of memory. `HostMemory` if there is none.
+    /// Reserves capacity for messages that carry `memory` bytes of data. Returns `HostMemory` if that fails.
     pub fn reserve(&mut self, memory: usize, room_for: RoomFor) -> Result<()> {
-        /// What a usual call has besides: its name, its arguments, and where its memory is.
+        /// The typical size of a request without its data: name, arguments and region headers.
         const REST: usize = 256;
-        /// A message has 32 bits for its length.
+        /// A message's length must fit into 32 bits.
         const MOST: usize = u32::MAX as usize / 2;
         if memory > MOST {
             return Err(Error::HostMemory);
@@ -97,7 +101,7 @@ impl Writer {
         self.bytes.try_reserve(memory.saturating_add(REST)).map_err(|_| Error::HostMemory)
     }
 
-    /// Puts another first argument into all calls: the handle that their session has now.
+    /// Overwrites the first argument of every request, normally with the current server-side session handle.
     pub fn address(&mut self, first: u64) {
         let mut rest = &mut self.bytes[..];
         while let Ok(length) = Reader(rest).count() {
@@ -113,7 +117,7 @@ impl Writer {
         }
     }
 
-    /// Adds bytes without their length, such as messages that were written before.
+    /// Appends bytes without a length prefix, such as messages that are already encoded.
     pub fn raw(&mut self, written: &[u8]) {
         self.bytes.extend_from_slice(written);
     }
@@ -124,14 +128,14 @@ impl Writer {
         self.bytes.extend_from_slice(&[0; HEAD]);
     }
 
-    /// Ends the message that began last.
+    /// Finishes the current message by filling in its length prefix.
     pub fn end(&mut self) {
         let (_, last) = self.bytes.split_at_mut(self.last);
         let length = (last.len() - HEAD) as u32;
         last[..HEAD].copy_from_slice(&length.to_le_bytes());
     }
 
-    /// Puts a message before the one that ended last.
+    /// Inserts a message before the last finished one.
     pub fn put_before_last(&mut self, message: &[u8]) {
         self.bytes(message);
         self.bytes[self.last..].rotate_right(HEAD + message.len());
@@ -142,7 +146,7 @@ impl Writer {
         &self.bytes
     }
 
-    /// Wipes all messages. A busy connection keeps some of the memory.
+    /// Zeroizes and removes all messages. A small buffer is kept for reuse.
     pub fn clear(&mut self) {
         self.bytes.fill(0);
         self.bytes.clear();
@@ -164,7 +168,7 @@ impl Writer {
         self.bytes.extend_from_slice(bytes);
     }
 
-    /// Adds memory that the function reads, or only its length.
+    /// Appends a memory region: its content if the function reads it, or else only its length.
     pub fn memory(&mut self, memory: Given<'_>) {
         self.word(memory.address);
         self.bytes.push(memory.content.is_some().into());
@@ -174,7 +178,7 @@ impl Writer {
         }
     }
 
-    /// The answer to a call that was not carried out. Returns its return value.
+    /// Writes the response to a call that was not executed. Returns its error code.
     pub fn refuse(&mut self, error: Error) -> CK_RV {
         let code: CK_RV = error.code();
         self.word(code as u64);
@@ -183,10 +187,10 @@ impl Writer {
     }
 }
 
-/// The most arguments or places in memory that a call may have. An attribute has two places.
+/// The maximum number of arguments or memory regions in a request. An attribute takes two regions.
 const MOST_ITEMS: usize = 10_000;
 
-/// The rest of a message that is being read. `DataInvalid` for one that is too short or makes no sense.
+/// A cursor over the unread part of a message. Its methods return `DataInvalid` for truncated or malformed input.
 #[derive(Clone, Copy)]
 pub struct Reader<'a>(pub &'a [u8]);
 
@@ -212,7 +216,8 @@ impl<'a> Reader<'a> {
         self.take(length)
     }
 
-    /// A list whose items have at least `least` bytes each. `HostMemory` for one that is too long.
+    /// Reads a list whose items take at least `min_item_size` bytes each. Returns `HostMemory` if it has too many
+    /// items.
     fn list<T>(&mut self, least: usize, one: impl Fn(&mut Self) -> Result<T>) -> Result<Vec<T>> {
         let count = self.count()?;
         if count > self.0.len() / least {
@@ -239,22 +244,22 @@ impl<'a> Reader<'a> {
 }
 
 impl<'a> Request<'a> {
-    /// A call without a number.
+    /// Creates a request without an idempotency key.
     pub fn new(name: &'a str, words: Vec<u64>, memory: Vec<Given<'a>>) -> Request<'a> {
         Request { name, words, memory, number: None, was_sent_elsewhere: false, wants_trailer: false }
     }
 
-    /// How many bytes of memory the function reads.
+    /// The total size of the input data, in bytes.
     pub fn content(&self) -> usize {
         self.memory.iter().filter_map(|one| one.content).map(<[u8]>::len).sum()
     }
 
-    /// The first memory that the function reads.
+    /// The content of the first input region.
     pub fn first_content(&self) -> Option<&'a [u8]> {
         self.memory.iter().find_map(|one| one.content)
     }
 
-    /// Adds the call as a message.
+    /// Appends the request to `to` as one message.
     pub fn write(&self, to: &mut Writer) {
         to.begin();
         to.bytes(self.name.as_bytes());
@@ -270,7 +275,7 @@ impl<'a> Request<'a> {
         to.end();
     }
 
-    /// Reads a message. Room for results is no part of it: `space` finds out whether there is memory for that.
+    /// Parses a request. Output buffers are not allocated here: `space` checks whether there is memory for them.
     pub fn read(message: &'a [u8]) -> Result<Request<'a>> {
         let mut reader = Reader(message);
         let name = std::str::from_utf8(reader.bytes()?).map_err(|_| Error::DataInvalid)?;
@@ -288,12 +293,13 @@ impl<'a> Request<'a> {
     }
 }
 
-/// How many bytes a message begins with: the length of the rest.
+/// The size of a message's length prefix, in bytes. The length does not include the prefix.
 const HEAD: usize = 4;
 
 impl Incoming {
-    /// The next message, without its length. `None` if the other side hung up between two messages. `HostMemory` for one
-    /// that is longer than `most` or than there is memory: it was thrown away, and the next one can be read.
+    /// Reads the next message, without its length prefix. Returns `None` if the peer closed the connection between
+    /// messages. A message that exceeds `max_length` or the available memory is skipped and yields `HostMemory`; the
+    /// next one can still be read.
     pub fn message(&mut self, mut from: impl Read, most: usize) -> io::Result<Option<Result<&[u8]>>> {
         if !self.wait_for(&mut from, HEAD)? {
             return Ok(None);
@@ -304,7 +310,7 @@ impl Incoming {
         Ok(Some(if came { Ok(&self.take(length)[HEAD..]) } else { Err(Error::HostMemory) }))
     }
 
-    /// Tells if a whole message came already.
+    /// Whether a complete message is already buffered.
     pub fn has_message(&self) -> bool {
         self.here().len() >= HEAD && self.here().len() - HEAD >= self.announced()
     }
@@ -330,7 +336,7 @@ mod tests {
         call.written().to_vec()
     }
 
-    /// Libraries and services of different versions talk to each other, so these bytes stay.
+    /// Libraries and services of different versions must interoperate, so this encoding must never change.
     #[test]
     fn a_call_is_written_as_ever() {
         let text = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
@@ -387,7 +393,7 @@ mod tests {
         assert_eq!(Request::read(&call.written()[4..]), Err(Error::DataInvalid));
     }
 
-    /// Whatever bytes change, a request has no more content than its message, and reading it ends.
+    /// Parsing a randomly mutated request terminates, and yields no more content than the message has.
     #[test]
     fn changed_requests_stay_within_bounds() {
         let mut dice = Dice(24);

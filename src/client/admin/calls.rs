@@ -18,7 +18,7 @@ macro_rules! calls {
         $(#[$meta:meta])*
         fn $name:ident as $wire:literal($($argument:ident as $field:literal: $kind:ty),*) -> $result:ty;
     )*) => {
-        /// The calls, as a token in this process and a connection to a service implement them.
+        /// The administration calls. Implemented by an in-process token, and by a connection to a service.
         pub trait Calls {
             $($(#[$meta])*
             fn $name(&self, $($argument: $kind),*) -> Result<$result>;)*
@@ -52,31 +52,31 @@ macro_rules! calls {
 }
 
 calls! {
-    /// What C_GetTokenInfo tells. Needs no token that is initialised.
+    /// The token information that C_GetTokenInfo reports. Also works on an uninitialised token.
     fn info as "info"() -> Info;
 
-    /// What a command has to know of the slot's configuration.
+    /// The parts of the slot's configuration that the CLI needs.
     fn rules as "rules"() -> Rules;
 
-    /// This host, and the others that have the token.
+    /// This host and the other hosts of the token's cluster.
     fn hosts as "hosts"() -> Hosts;
 
-    /// The user with this name. `None` also for somebody as whom this client may not log in.
+    /// Looks up a user by name. Also returns `None` if this client is not allowed to log in as that user.
     fn user as "user"(name as "name": String) -> Option<User>;
 
-    /// Who acts if nobody is named: the slot's default user or officer, or the only one. `None` if this client may log
-    /// in as nobody of this role.
+    /// The user to log in as when none is specified: the slot's default user or officer, or the only one with this
+    /// role. `None` if this client is not allowed to log in as any user with this role.
     fn usual_user as "usual_user"(role as "role": Role) -> Option<String>;
 
-    /// Tells if this client may log in as somebody else of this role.
+    /// Whether this client may log in as a user with this role other than `name`.
     fn has_others as "has_others"(name as "name": String, role as "role": Role) -> bool;
 
     fn logged_in as "logged_in"() -> Option<User>;
 
     fn login as "login"(role as "role": Role, name as "name": String, password as "password": Secret) -> ();
 
-    /// Gives the password of who is logged in for the operation that was just started. Keys with
-    /// CKA_ALWAYS_AUTHENTICATE wait for it.
+    /// Performs a context-specific login for the operation that was just started, as keys with CKA_ALWAYS_AUTHENTICATE
+    /// require.
     fn confirm as "confirm"(password as "password": Secret) -> ();
 
     fn logout as "logout"() -> ();
@@ -84,18 +84,19 @@ calls! {
     /// Handles of all matching objects that the user may see.
     fn find as "find"(template as "template": Template) -> Vec<Handle>;
 
-    /// One answer for each attribute, in the order of `kinds`.
+    /// Reads attributes of an object. Returns one result per attribute type, in the order of `kinds`.
     fn attributes as "attributes"(object as "object": Handle, kinds as "kinds": Vec<AttributeType>) -> Answers;
 
-    /// A part of what [`Session::list`] returns.
+    /// Returns one page of the results of [`Session::list`].
     fn page as "page"(template as "template": Template, kinds as "kinds": Vec<AttributeType>, after as "after": Id, most as "most": usize) -> Page;
 
     fn modify as "modify"(object as "object": Handle, changes as "changes": Template) -> ();
 
-    /// Makes objects that belong together, all or none. `None`, and none is made, if one of `absent` is there.
+    /// Creates several objects atomically. Creates nothing and returns `None` if an existing object matches a template
+    /// in `absent`.
     fn create as "create"(objects as "objects": Vec<Template>, absent as "absent": Vec<Template>) -> Option<Vec<Handle>>;
 
-    /// Destroys objects, all or none.
+    /// Destroys several objects atomically.
     fn destroy as "destroy"(objects as "objects": Vec<Handle>) -> ();
 
     fn generate_key as "generate_key"(mechanism as "mechanism": &'static Mechanism, template as "template": Template) -> Handle;
@@ -107,7 +108,7 @@ calls! {
 
     fn wrap_key as "wrap_key"(mechanism as "mechanism": &'static Mechanism, params as "params": Params, wrapping as "wrapping": Handle, key as "key": Handle) -> Vec<u8>;
 
-    /// `None`, and no key is made, if one of `absent` is there.
+    /// Unwraps a key. Creates nothing and returns `None` if an existing object matches a template in `absent`.
     fn unwrap_key as "unwrap_key"(
         mechanism as "mechanism": &'static Mechanism, params as "params": Params, unwrapping as "unwrapping": Handle, wrapped as "wrapped": Vec<u8>, template as "template": Template,
         absent as "absent": Vec<Template>
@@ -119,17 +120,17 @@ calls! {
 
     fn transfer as "transfer"(key as "key": Handle, to as "to": String) -> ();
 
-    /// Trusts a secret key that only its user sees, or trusts it no more.
+    /// Marks a secret key as trusted or untrusted. The key is identified by its ID, because only its user can see it.
     fn trust as "trust"(key as "key": Id, trusted as "trusted": bool) -> ();
 
     fn public_halves as "public_halves"(key as "key": Handle) -> Vec<Handle>;
 
     fn versions as "versions"(key as "key": Handle) -> Vec<Handle>;
 
-    /// The versions that a change of this one is meant for, itself included.
+    /// Returns the key versions that a change to `key` applies to, including `key` itself.
     fn meant_versions as "meant_versions"(key as "key": Handle) -> Vec<Handle>;
 
-    /// From now on, changes mean the one version of a key that they name.
+    /// Makes later changes in this session apply only to the specified key version.
     fn change_one_version as "change_one_version"() -> ();
 
     fn predecessor as "predecessor"(key as "key": Handle) -> Option<Handle>;
@@ -138,7 +139,8 @@ calls! {
 
     fn is_certified as "is_certified"(key as "key": Handle) -> bool;
 
-    /// Succeeds where a certificate that is not valid today finishes no rotation. Older services lack this call.
+    /// Feature probe: succeeds if the service refuses to finish a rotation with a certificate that is not currently
+    /// valid. Older services lack this call.
     fn checks_certificate_dates as "checks_certificate_dates"() -> ();
 
     fn rotate as "rotate"(key as "key": Handle) -> Rotated;
@@ -150,7 +152,7 @@ calls! {
 
     fn finish_rotation as "finish_rotation"(key as "key": Handle) -> Rotated;
 
-    /// Starts an operation; `key` is `None` for a digest. Returns the IV of an encryption if the token made one.
+    /// Starts an operation; `key` is `None` for a digest. Returns the IV if the token generated one for an encryption.
     fn start as "start"(
         purpose as "purpose": Purpose, mechanism as "mechanism": &'static Mechanism, params as "params": Params, key as "key": Option<Handle>
     ) -> Option<Vec<u8>>;
@@ -159,7 +161,8 @@ calls! {
 
     fn update as "update"(purpose as "purpose": Purpose, part as "part": Vec<u8>) -> Vec<u8>;
 
-    /// Verifies a part of a ciphertext that comes twice, or at the end its tag: `Library::check`.
+    /// First pass of a two-pass decryption: authenticates a part of the ciphertext, or finally its tag. See
+    /// `Library::check`.
     fn check as "check"(part as "part": Vec<u8>, is_tag as "is_tag": bool) -> ();
 
     fn end as "end"(purpose as "purpose": Purpose) -> Vec<u8>;
@@ -170,6 +173,6 @@ calls! {
 
     fn verify_end as "verify_end"(signature as "signature": Vec<u8>) -> ();
 
-    /// Whether the user made a private object, and nobody else can have put it there.
+    /// Whether the logged-in user created this private object, so that no other user can have planted it.
     fn is_own as "is_own"(object as "object": Handle) -> bool;
 }

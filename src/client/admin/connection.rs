@@ -1,4 +1,4 @@
-//! A session on a token at a service. Its calls go over one connection, one after the other.
+//! The client's connection for the administration protocol. It carries one session, and sends one request at a time.
 
 use super::{FIRST, frame};
 use crate::transport::alive;
@@ -13,16 +13,16 @@ use strongroom_base::codec::{Fault, Field, Fields, Limits, Read as Outcome, Read
 use strongroom_base::error::{Error, Reasons, Result};
 use strongroom_model::config::{Address, RemoteSlot};
 
-/// Why there is no session at a service.
+/// The reason why a session could not be opened at a service.
 #[derive(Debug)]
 pub enum Unreached {
-    /// As [`Dialer::dial`] says.
+    /// Connecting failed with this error from [`Dialer::dial`].
     NoService(io::Error),
-    /// It hung up at once: it lets this account not in, or has too many connections.
+    /// The service closed the connection immediately: this account is not allowed, or there are too many connections.
     TurnedAway,
-    /// It does not know the command.
+    /// The service is too old to support the administration protocol.
     Older,
-    /// There is no such slot.
+    /// The service has no such slot.
     Refused(Error),
 }
 
@@ -42,14 +42,14 @@ pub struct Connection {
     stream: RefCell<Stream>,
     incoming: RefCell<Incoming>,
     room_for: RoomFor,
-    /// How many bytes a request may have.
+    /// The maximum request length, in bytes.
     most: usize,
     is_over: Cell<bool>,
 }
 
 impl Connection {
-    /// Connects to the first service of a slot that answers. All commands ask in the same order, so each finds what the one
-    /// before it made. The error is that of the first service.
+    /// Connects to the first reachable service of a slot. Every command tries the services in the same order, so it
+    /// sees the previous command's changes. If all fail, returns the error of the first service.
     pub fn open(slot: &RemoteSlot, room_for: RoomFor) -> std::result::Result<Connection, Unreached> {
         let (dialer, mut failure) = (Dialer::new(slot.clone()), None);
         for address in &slot.service {
@@ -81,7 +81,7 @@ impl Connection {
             if first == [FIRST] { Ok(stream) } else { Err(Unreached::Older) }
         })?;
         dial::greeted(&mut stream, address)?;
-        // From here on, no other host can take this one's place.
+        // Failover is not possible after the handshake, so use the long response timeout.
         stream.allow(alive::ANSWER);
         Ok(Connection {
             place: address.clone(),
@@ -93,22 +93,22 @@ impl Connection {
         })
     }
 
-    /// How many bytes a request may have.
+    /// The maximum request length, in bytes.
     pub fn most(&self) -> usize {
         self.most
     }
 
-    /// From now on, a host that hangs is soon given up: the caller goes on at another one.
+    /// Shortens the response timeout, for callers that can fail over to another host.
     pub fn is_one_of_several(&self) {
         self.stream.borrow_mut().allow(Times::ONE_OF_SEVERAL.answer);
     }
 
-    /// Whether the service ended, and the session with it.
+    /// Whether the connection, and with it the session, was lost.
     pub fn is_over(&self) -> bool {
         self.is_over.get()
     }
 
-    /// Sends a request and reads its answer.
+    /// Sends a request and reads its response.
     pub fn ask<T: Field>(&self, name: &str, arguments: &[(&str, &dyn Field)]) -> Result<T> {
         let name = name.to_owned();
         let call: (&str, &dyn Field) = ("call", &name);
@@ -150,7 +150,7 @@ impl Connection {
     }
 }
 
-/// The answer's value, or its error with the reasons that the service gives.
+/// Decodes a response into its value, or into its error. The service's reasons for an error are recorded.
 fn read<T: Field>(answer: &[u8], room_for: RoomFor) -> Outcome<Result<T>> {
     let limits = Limits::new(usize::MAX, room_for);
     let mut fields = Fields::read(&mut Reader::new(answer, &limits))?;

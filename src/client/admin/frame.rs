@@ -1,17 +1,18 @@
-//! Messages on the socket, each after its length: four bytes, the lowest first. `Incoming::message` reads them.
+//! Message framing: each message is prefixed with its length as a little-endian `u32`. `Incoming::message` reads such
+//! frames.
 
-/// The most bytes that a message can have.
+/// The maximum message length, in bytes.
 pub const LONGEST: usize = u32::MAX as usize;
 
-/// How many bytes a message begins with: its length.
+/// The size of the length prefix, in bytes.
 const HEAD: usize = 4;
 
-/// Room for the length, before a message that is written.
+/// Starts a frame: returns a buffer with a placeholder for the length prefix.
 pub fn begin() -> Vec<u8> {
     vec![0; HEAD]
 }
 
-/// Puts in the length of a message that is complete. `None` if it is too long.
+/// Fills in the length prefix of a complete message. Returns `None` if the message is too long.
 pub fn end(mut message: Vec<u8>) -> Option<Vec<u8>> {
     let length = u32::try_from(message.len() - HEAD).ok()?;
     message[..HEAD].copy_from_slice(&length.to_le_bytes());

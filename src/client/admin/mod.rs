@@ -15,6 +15,6 @@ pub use calls::{Calls, dispatch};
 pub use connection::{Connection, Unreached};
 pub use session::{Backend, Session};
 
-/// The first byte of a connection of the command. Clients of p11-kit send a small one, and the library sends
-/// `protocol::VERSION`.
+/// The first byte of a connection, which selects the administration protocol. p11-kit clients send a small version
+/// number instead, and the PKCS#11 library sends `protocol::VERSION`.
 pub const FIRST: u8 = 0x82;

@@ -8,14 +8,14 @@ use strongroom_model::config::RemoteSlot;
 use strongroom_model::object::{AttributeType, Template};
 use strongroom_model::token::Answers;
 
-/// What carries out the calls of a [`Session`].
+/// Executes the calls of a [`Session`]: an in-process token, or a connection to a service.
 pub trait Backend: Calls + Send {
     /// The PKCS#11 session handle, if the token is in this process.
     fn handle(&self) -> Result<u64> {
         Err(Error::FunctionNotSupported)
     }
 
-    /// The most bytes of data that one call can take.
+    /// The maximum length of the input data of one call, in bytes.
     fn max_data_length(&self) -> usize {
         usize::MAX
     }
@@ -52,14 +52,14 @@ impl Session {
         Connection::open(slot, heap::room_for).map(Session::new)
     }
 
-    /// The PKCS#11 session handle, for what only a token in this process can do.
+    /// The PKCS#11 session handle. Fails unless the token is in this process.
     pub fn handle(&self) -> Result<u64> {
         self.backend.handle()
     }
 
     /// The maximum length in bytes of one part of an operation's data.
     pub fn part(&self) -> usize {
-        /// Keeps a command's memory small for long files.
+        /// Limits the CLI's memory use when it processes large files.
         const MAX_PART_LENGTH: usize = 4 << 20;
         MAX_PART_LENGTH.min(self.backend.max_data_length())
     }
@@ -69,7 +69,8 @@ impl Session {
         self.backend.is_over()
     }
 
-    /// Attributes of at most `most` matching objects of the token, in no order; and how many more there may be.
+    /// Reads attributes of up to `limit` matching token objects, in no particular order. Also returns an upper bound on
+    /// the number of further matches.
     pub fn list(
         &self,
         template: impl Into<Template>,

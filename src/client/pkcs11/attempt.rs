@@ -20,7 +20,7 @@ use strongroom_base::RoomFor;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::locked;
 
-/// What precedes the call in its round trip, and what has come back so far.
+/// The state of one round trip: the requests that precede the call, and the responses received so far.
 struct Exchange {
     room_for: RoomFor,
     cancellations: usize,
@@ -52,7 +52,7 @@ impl Exchange {
         }
     }
 
-    /// Takes the next response, or the error of one that this process has no memory for.
+    /// Processes the next response. `message` is an error if there was no memory to receive it.
     fn receive(
         &mut self,
         message: Result<&[u8]>,
@@ -79,7 +79,7 @@ impl Exchange {
         (call, request): (&Call<'_>, &[u8]),
         deliver: Deliver<'_>,
     ) -> Result<()> {
-        /// A request with a longer response is too long for the journal itself.
+        /// If the response is longer than this, its request is too long to be journaled anyway.
         const MAX_JOURNALED_RESPONSE: usize = 128 << 10;
         if self.replay.error.is_some() {
             return Ok(());
@@ -100,7 +100,7 @@ impl Exchange {
 }
 
 impl Slot {
-    /// Makes a call once.
+    /// Sends a call to one host, without retrying.
     pub(crate) fn attempt(&self, call: &mut Call<'_>, route: Route, deliver: Deliver<'_>) -> Attempt<CK_RV> {
         let _busy = self.hosts.busy(route.host);
         let mut exchange = Exchange::new(self.room_for);
@@ -119,7 +119,7 @@ impl Slot {
         messages.address(first_argument);
         let count = exchange.cancellations + exchange.replay.expected.len() + 1 + call.follow_up.iter().len();
         let manner = Manner {
-            // Nothing is in doubt about a request that was never sent, so look first whether the connection is still open.
+            // An unsent request is always safe to retry, so check that the connection is still open before sending.
             once: match call.retry() {
                 Retry::Always => false,
                 Retry::WithSameKey => self.config.is_at_hosts(),
@@ -145,14 +145,15 @@ impl Slot {
         if matches!(code, CKR_OBJECT_HANDLE_INVALID | CKR_KEY_HANDLE_INVALID) && route.needs_objects {
             locked(&self.state).objects.retry_refused(call.application);
         }
-        // That check is itself a call.
+        // `verify_login` itself calls C_GetSessionInfo, so avoid recursion.
         if code == CKR_USER_NOT_LOGGED_IN && call.function != Function::C_GetSessionInfo {
             let _ = self.verify_login(call.session, Some(route.host));
         }
         Ok(code)
     }
 
-    /// Brings the host up to date, and writes what precedes the call. Returns the application and the remote session.
+    /// Restores the session's state at the host, and writes the requests that precede the call. Returns the application
+    /// and the handle of the server-side session.
     fn prepare_session(
         &self,
         call: &Call<'_>,
@@ -162,7 +163,7 @@ impl Slot {
     ) -> Attempt<(To, u64)> {
         let remote =
             self.prepare(number, route.host, route.needs_objects).map_err(|missed| match missed {
-                // What was interrupted is not the call itself.
+                // Only the preparation was interrupted. The call itself has not been sent.
                 Missed::Cut(error) => Missed::Absent(error),
                 missed => missed,
             })?;
@@ -195,7 +196,8 @@ impl Slot {
         Ok((To::Application(remote.application), remote.handle))
     }
 
-    /// Updates the client's state after a round trip. `changed`: the marks of what the call changed in the token.
+    /// Updates the client's state after a round trip. `write_token` identifies what the call changed in the token, if
+    /// anything.
     fn apply(
         &self,
         call: &mut Call<'_>,
@@ -230,7 +232,7 @@ impl Slot {
             &Outcome { code, message, body: &body, status, generation },
         );
         session.cancel_at_host(stale);
-        // Another thread may have found meanwhile that the application has ended.
+        // Another thread may have detected in the meantime that the application has ended.
         if session.operations.at_host() != 0
             && session.remote(host).is_none_or(|now| now.application != call.application)
         {

@@ -1,7 +1,8 @@
-//! What a program changed at one host, it must find at all others. So a host marks the last change that it made for the program,
-//! and another host gets the program's next call only when it has caught up with these marks.
+//! Read-your-writes consistency across the hosts of a cluster.
 //!
-//! A host's changes reach the others in order, so its last one stands for all.
+//! A host returns a write token for each change that the program makes. Before the program's next call goes to another
+//! host, that host must have caught up with these tokens. A host's changes replicate in order, so only its latest token
+//! is kept.
 
 use crate::pkcs11::connection::{Missed, host_of};
 use crate::pkcs11::function::Function;
@@ -15,14 +16,14 @@ use strongroom_model::config::MOST_HOSTS;
 
 #[derive(Clone, Default)]
 pub struct Changes {
-    /// How many changes the program made.
+    /// The number of changes that the program has made.
     count: u64,
-    /// For each host: which of them it made last, and the marks of that one.
+    /// For each host: the sequence number and the write token of the last change made there.
     last: [(u64, Vec<u8>); MOST_HOSTS],
-    /// For each host: an application, and how many of them it is known to have. The host's next application may be on another
-    /// machine, if its name has several addresses.
+    /// For each host: an application, and how many of the changes it is known to have. This is tracked per application,
+    /// because a host name with several addresses may lead to a different machine next time.
     known: [(u64, u64); MOST_HOSTS],
-    /// So many of them are no longer waited for.
+    /// Changes up to this sequence number are no longer waited for.
     abandoned: u64,
 }
 
@@ -31,7 +32,7 @@ impl Changes {
         Changes { known: Default::default(), ..self.clone() }
     }
 
-    /// Notes a change that this application made.
+    /// Records a change that was made through this application.
     pub fn add(&mut self, application: u64, marks: Vec<u8>) {
         let had_all = self.has_all(application);
         self.count += 1;
@@ -50,7 +51,7 @@ impl Changes {
         self.known_to(application) == self.count
     }
 
-    /// The marks of what an application may not have yet.
+    /// Returns the write tokens of the changes that an application may still lack.
     fn unknown_to(&self, application: u64) -> Vec<u8> {
         let later = self.last.iter().filter(|(count, _)| *count > self.known_to(application));
         later.flat_map(|(_, marks)| marks.clone()).collect()
@@ -58,8 +59,8 @@ impl Changes {
 }
 
 impl Slot {
-    /// Waits until the host of this application has the program's changes. `Ended` if it does not get them, and another host
-    /// should be asked.
+    /// Waits until this application's host has replicated the program's changes. Returns `ApplicationEnded` if it lags
+    /// behind and the caller should fail over to another host.
     pub(crate) fn catch_up(&self, application: u64) -> Result<(), Missed> {
         let (host, begun) = (host_of(application), Instant::now());
         let (count, marks) = {
@@ -76,7 +77,7 @@ impl Slot {
             return Err(Missed::Ended);
         }
         let changes = &mut locked(&self.state).changes;
-        // If no host that answers has the changes, none is better than another.
+        // No reachable host has the changes, so failing over would not help.
         if is_behind {
             changes.abandoned = count.max(changes.abandoned);
         }

@@ -1,6 +1,7 @@
-//! The connections to one service. All of them belong to one application there, so sessions and logins are the same for
-//! all threads. Each call has a connection to itself while it runs. If the service accepts no further connection, calls share those
-//! that there are.
+//! The connection pool for one service.
+//!
+//! All connections belong to one PKCS#11 application at the service, so all threads share sessions and logins. A call
+//! uses one connection exclusively. If the service accepts no more connections, calls wait for a free one.
 
 use crate::pkcs11::outage::{Breaker, MAX_WAIT};
 use crate::protocol::{self, Application, CHANGED, MOST_MARKS, VERSION};
@@ -23,24 +24,25 @@ use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::locked;
 use strongroom_model::config::{Address, MOST_HOSTS};
 
-/// The longest answer.
+/// The maximum response length, in bytes.
 const LONGEST: usize = u32::MAX as usize;
 
-/// How long it may take to hear from a service that may be gone.
+/// A short timeout, for waiting on a service that may be down.
 const A_MOMENT: Duration = Duration::from_secs(1);
 
-/// How long a program waits to connect to a host where it has nothing to lose, while another one could take its place.
+/// The connect timeout for a host where the program has no state yet, if failover to another host is possible.
 const FIRST_LOOK: Duration = Duration::from_millis(300);
 
 /// How long a new connection may take after a long outage, once the service has passed a health probe.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// After an additional connection has failed, the next one waits for this multiple of the time lost, within these bounds.
+/// After an additional connection fails, the pool does not grow for this multiple of the time lost, within the bounds
+/// below.
 const GROWTH_BACKOFF: u32 = 60;
 const MIN_GROWTH_PAUSE: Duration = Duration::from_secs(5);
 const MAX_GROWTH_PAUSE: Duration = Duration::from_secs(60);
 
-/// The place among a slot's hosts of the one that has this application.
+/// Returns the index, among the slot's hosts, of the host that has this application.
 pub fn host_of(application: u64) -> usize {
     application as usize % MOST_HOSTS
 }
@@ -59,40 +61,40 @@ pub struct Service {
 
 #[derive(Default)]
 struct State {
-    /// The number of the last application: never 0, and never one of another host ([`host_of`]). The service forgets an
-    /// application when it ends, or when the last connection does.
+    /// The number of the latest application. It is never 0, and is unique across hosts (see [`host_of`]). The service
+    /// discards an application when the service exits or the application's last connection closes.
     number: u64,
     application: Option<Application>,
-    /// Connections without a call.
+    /// Connections that are not in use.
     idle: Vec<Line>,
-    /// How many of the application's connections are in a call.
+    /// The number of the application's connections that are in use.
     in_use: usize,
-    /// The address at which the application is, if it is on another host.
+    /// The network address of the application's host, if it is remote.
     peer: Option<SocketAddr>,
     /// A thread is connecting, which may take long. Others wait for its result, or for a free connection.
     is_connecting: bool,
-    /// How many threads wait.
+    /// The number of threads that are waiting for a connection.
     waiting: usize,
-    /// An additional connection has failed, and no other is tried until then.
+    /// After an additional connection has failed, the pool does not grow until this time.
     no_growth_until: Option<Instant>,
-    /// The log says that there was no service.
+    /// Whether a warning that the service is unreachable has been logged.
     was_told: bool,
-    /// How often the service could not be reached.
+    /// The number of failed attempts to reach the service.
     failures: u64,
-    /// Counts the logins that ended.
+    /// The login generation. It is incremented whenever a login ends.
     logins: u64,
 }
 
-/// Why a call has no answer.
+/// The reason why a remote call got no response.
 #[derive(Debug)]
 pub enum Missed {
-    /// The application ended before. Nothing was sent.
+    /// The application had already ended at the service. The call was not executed.
     Ended,
-    /// No service answers. Nothing was sent.
+    /// The service is unreachable. Nothing was sent.
     Absent(Error),
-    /// The service may have carried the call out.
+    /// The connection failed after the request was sent, so the service may have executed it.
     Cut(Error),
-    /// The call is refused here.
+    /// The call failed on the client's side, and must not be retried.
     Refused(Error),
 }
 
@@ -102,32 +104,33 @@ impl From<Error> for Missed {
     }
 }
 
-/// What a call asks of its connection.
+/// Per-call options that affect the choice of a connection and its timeouts.
 #[derive(Clone, Copy, Default)]
 pub struct Manner {
-    /// The call must not be carried out twice. So look first whether the service closed the connection.
+    /// The call must not be executed twice, so check before sending that the service has not closed the connection.
     pub once: bool,
-    /// A socket's service keeps a login until this connection ends.
+    /// The call makes a login resumable. A service on a Unix socket keeps it until this connection closes.
     pub keeps_login: bool,
-    /// Another host could take this one's place.
+    /// Another host is available for failover.
     pub has_other: bool,
 }
 
-/// Calls that were answered.
+/// The result of a successful round trip.
 pub struct Answered {
     pub application: u64,
-    /// The marks of what they changed in the token, if a host sent some.
+    /// The write token for what the calls changed, or empty if the host sent none.
     pub changed: Vec<u8>,
 }
 
-/// A connection. If the program closed its descriptor, and perhaps put a file of its own there, that is left alone.
+/// A pooled connection. If the program has closed its file descriptor, and perhaps reused the number, the descriptor is
+/// not touched again.
 struct Line {
     entry: Entry,
     stream: Stream,
     incoming: Incoming,
-    /// The login that is kept as long as this connection is open, by its place in `State::logins`.
+    /// The generation (see `PoolState::login_generation`) of the resumable login that this connection keeps alive.
     keeps: Option<u64>,
-    /// The response to a [`Service::query`] is outstanding, and nobody wants it any more.
+    /// A [`ConnectionPool::query`] timed out. Its response is still outstanding and must be discarded.
     has_abandoned_response: bool,
 }
 
@@ -136,7 +139,8 @@ impl Line {
         self.entry.is_still(self.stream.socket())
     }
 
-    /// Whether the service has not closed it. Nothing comes unasked.
+    /// Checks without blocking that the service has not closed the connection. The service never sends unsolicited
+    /// data.
     fn is_answered(&self) -> bool {
         let came = recv(self.stream.socket(), &mut [0; 1], RecvFlags::PEEK | RecvFlags::DONTWAIT);
         matches!(came, Ok((1.., _)) | Err(Errno::AGAIN | Errno::INTR))
@@ -162,7 +166,7 @@ impl Line {
         if self.has_abandoned_response { Ok(()) } else { self.answers(1, take).map(drop) }
     }
 
-    /// Gives so many answers to `take`. Returns the marks that came with them.
+    /// Reads `count` responses and passes each to `on_response`. Returns the write token that came with them.
     fn answers(
         &mut self,
         count: usize,
@@ -194,7 +198,7 @@ impl Line {
 impl Drop for Line {
     fn drop(&mut self) {
         if !self.is_open() {
-            // The descriptor is closed with the last owner, which this one makes never go away.
+            // Leak a reference to the socket, so that a descriptor that is no longer ours is never closed.
             std::mem::forget(Arc::clone(self.stream.socket()));
         }
     }
@@ -215,7 +219,7 @@ impl State {
         self.in_use > 0 || !self.idle.is_empty()
     }
 
-    /// Takes a connection without a call, but leaves `reserved` of them to threads that have waited longer.
+    /// Takes an idle connection, but leaves `reserved` connections for threads that have waited longer.
     fn take_idle(&mut self, manner: Manner, reserved: usize) -> Option<Line> {
         while self.idle.len() > reserved {
             let line = self.idle.pop()?;
@@ -235,7 +239,7 @@ struct Lease<'a> {
 }
 
 impl Lease<'_> {
-    /// Makes the connection available to the next call. `keeps_login`: see [`Manner`].
+    /// Returns the connection to the pool. For `keeps_login`, see [`CallOptions`].
     fn give_back(self, mut line: Line, keeps_login: bool) {
         let mut state = locked(&self.service.state);
         if state.is_current(self.number) {
@@ -255,7 +259,7 @@ impl Lease<'_> {
         if state.is_current(self.number) {
             state.in_use -= 1;
         }
-        // Waking nobody would still be a system call.
+        // A notification costs a system call even if no thread is waiting.
         if state.waiting > 0 {
             self.service.changed.notify_one();
         }
@@ -268,7 +272,7 @@ impl Drop for Lease<'_> {
     }
 }
 
-/// Clears `State::is_connecting` when it is dropped, even by a panic.
+/// Clears `PoolState::is_connecting` when it is dropped, even by a panic.
 struct Connecting<'a>(&'a Service);
 
 impl Drop for Connecting<'_> {
@@ -279,7 +283,7 @@ impl Drop for Connecting<'_> {
 }
 
 impl Service {
-    /// The service at this index among the slot's.
+    /// Creates the pool for the slot's service with index `host`.
     pub fn new(dialer: &Arc<Dialer>, breaker: &Breaker, host: usize, room_for: RoomFor) -> Service {
         Service {
             dialer: Arc::clone(dialer),
@@ -301,12 +305,12 @@ impl Service {
         self.address.host().is_none_or(|host| resolver::cached(host).iter().all(|one| one.ip().is_loopback()))
     }
 
-    /// Tells the circuit breaker that the service has not answered from `since` on.
+    /// Reports to the circuit breaker that the service has been unresponsive since `since`.
     fn report_failure(&self, since: Instant) {
         self.breaker.failed(self.host, since, self.is_local());
     }
 
-    /// Tells if a service answers.
+    /// Checks whether the service is reachable.
     pub fn is_there(&self, manner: Manner) -> bool {
         let (is_known, was_told) = {
             let mut state = locked(&self.state);
@@ -317,7 +321,7 @@ impl Service {
             return true;
         }
         if let Address::Tls(_) = self.address {
-            // Only the greeting shows whether the host accepts this client.
+            // Only a full handshake shows whether the host accepts this client.
             return self.call(None, manner, (&[], 0), |_| Ok(())).is_ok();
         }
         let (place, begun) = (&self.address, Instant::now());
@@ -325,7 +329,7 @@ impl Service {
             self.breaker.accepted();
             return true;
         };
-        // Programs that look for tokens first never get to a call that would log it.
+        // Log here: a program that first checks for tokens never makes a call that would log the failure.
         match error.kind() {
             io::ErrorKind::Other => log::warn!("the service at {place} is not believed: {error}"),
             _ if was_told => {}
@@ -336,7 +340,7 @@ impl Service {
         false
     }
 
-    /// How long to wait for a host.
+    /// Returns the timeouts for a remote host, which are shorter if failover is possible.
     fn times_of_host(&self, manner: Manner) -> Times {
         match manner.has_other {
             true => Times::ONE_OF_SEVERAL,
@@ -345,7 +349,8 @@ impl Service {
         }
     }
 
-    /// How long a new connection may take. During an outage, that is no longer than calls still wait.
+    /// Returns the timeouts for a new connection. During an outage they are capped at the time for which calls still
+    /// wait.
     fn times(&self, has_application: bool, manner: Manner) -> Times {
         let times = match &self.address {
             Address::Tls(_) if manner.has_other && !has_application => {
@@ -365,19 +370,19 @@ impl Service {
         }
     }
 
-    /// The address at which the present application is, if it is on another host.
+    /// The network address of the current application's host, if it is remote.
     pub fn peer(&self) -> Option<SocketAddr> {
         locked(&self.state).peer
     }
 
-    /// The number of the present application.
+    /// The number of the current application, if there is one.
     pub fn present(&self) -> Option<u64> {
         let state = locked(&self.state);
         state.application.map(|_| state.number)
     }
 
-    /// Sends calls of the application with this number, or of the present one. `take` gets each answer, or `HostMemory` for
-    /// an answer that this process has no memory for.
+    /// Sends `count` requests in the given application, or in the current one if that is `None`. `on_response` receives
+    /// each response, or `HostMemory` if there was no memory for it.
     pub fn call(
         &self,
         application: Option<u64>,
@@ -392,7 +397,7 @@ impl Service {
             line.stream.allow(self.times_of_host(manner).answer);
         }
         if line.stream.write_all(messages).is_err() {
-            // The service closed the connection before it had the whole call, or it hangs.
+            // The service closed the connection, or stopped reading, before it received the whole request.
             self.lose(number);
             if let Some(since) = line.stream.silent_since() {
                 self.report_failure(since);
@@ -403,7 +408,7 @@ impl Service {
             self.lose(number);
             let lost =
                 Error::DeviceRemoved.because(format!("the service at {} ended: {error}", self.address));
-            // An answer that makes no sense would come again.
+            // A retry would get the same malformed response.
             if error.kind() == io::ErrorKind::Other {
                 return Missed::Refused(lost);
             }
@@ -415,8 +420,8 @@ impl Service {
         Ok(Answered { application: number, changed })
     }
 
-    /// Sends a read-only request of this application, if a connection is idle. A slow service costs at most `timeout`, and the
-    /// application survives it: `take` is then not called.
+    /// Sends a read-only request in this application, if a connection is idle. If the service does not respond within
+    /// `timeout`, `on_response` is not called, and the application stays valid.
     pub fn query(
         &self,
         number: u64,
@@ -438,7 +443,7 @@ impl Service {
         }
     }
 
-    /// Forgets an application, whose sessions are gone.
+    /// Marks an application, and with it its sessions, as lost.
     pub fn lose(&self, number: u64) {
         let mut state = locked(&self.state);
         if state.number == number {
@@ -447,7 +452,8 @@ impl Service {
         }
     }
 
-    /// Ends the application. The connection that keeps the login says these last words, and nobody waits for an answer.
+    /// Ends the application. Sends `final_request` on the connection that keeps the resumable login, without waiting
+    /// for a response.
     pub fn forget(&self, last_words: &[u8]) {
         let lines = locked(&self.state).end();
         self.changed.notify_all();
@@ -456,14 +462,14 @@ impl Service {
         }
     }
 
-    /// The login ended: this process closes the connections that kept it.
+    /// Closes the connections that kept a resumable login alive, after that login has ended.
     pub fn forget_login(&self) {
         let mut state = locked(&self.state);
         state.logins += 1;
         let idle = std::mem::take(&mut state.idle);
         let (mut kept, others): (Vec<_>, _) = idle.into_iter().partition(|line| line.keeps.is_some());
         state.idle = others;
-        // The application ends with its last connection, and its sessions must not. So that one is replaced first.
+        // Closing the last connection would end the application and its sessions, so open a replacement first.
         let Some(application) = state.application.filter(|_| state.idle.is_empty()) else { return };
         let Some(mut last) = kept.pop() else { return };
         let lease = self.lease(&mut state);
@@ -482,7 +488,7 @@ impl Service {
         Lease { service: self, number: state.number }
     }
 
-    /// A connection for one call, of the application with this number or of the present one.
+    /// Acquires a connection for one call, in the application `wanted` or else in the current one.
     fn line(&self, wanted: Option<u64>, manner: Manner) -> std::result::Result<(Lease<'_>, Line), Missed> {
         let mut state = locked(&self.state);
         let (failures, mut reserved) = (state.failures, state.waiting);
@@ -516,7 +522,8 @@ impl Service {
         }
     }
 
-    /// Opens one more connection, without holding the lock. `None`: that failed, but the application has others.
+    /// Opens one more connection, without holding the lock. Returns `None` if that fails but the application has other
+    /// connections.
     fn add_line(
         &self,
         mut state: MutexGuard<'_, State>,
@@ -565,7 +572,8 @@ impl Service {
         Err(Missed::Absent(Error::TokenNotPresent.because(why)))
     }
 
-    /// A new connection: to this application, or to a new one if the service does not know it.
+    /// Opens a connection that joins this application. The service creates a new application if it does not know this
+    /// one.
     fn connect(
         &self,
         application: Application,

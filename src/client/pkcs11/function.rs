@@ -31,7 +31,7 @@ pub enum Step {
 /// What a function does, as far as routing and recovery depend on it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Class {
-    /// Concerns the calling process. No service executes it.
+    /// Executed in the calling process, never by a service.
     Process,
     /// Changes no object, and needs no login.
     Public,
@@ -55,7 +55,7 @@ pub enum Retry {
     Always,
     /// Sends it again with the same idempotency key.
     WithSameKey,
-    /// Sends it again, and takes CKR_OBJECT_HANDLE_INVALID for success.
+    /// Sends it again, and treats CKR_OBJECT_HANDLE_INVALID as success.
     UnlessGone,
     /// Sends it once more if there is another host. A wrong PIN may then count twice.
     OnceElsewhere,
@@ -74,7 +74,7 @@ macro_rules! wire_name {
 
 macro_rules! functions {
     ($($class:expr, $retry:ident: $($function:ident $(= $name:literal)?)*;)*) => {
-        /// A function of PKCS#11 3.2 under its C name, or one of the protocol's own requests.
+        /// A PKCS#11 3.2 function under its C name, or a request that is specific to Strongroom's protocol.
         #[allow(non_camel_case_types)]
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum Function { $($($function,)*)* }
@@ -88,7 +88,7 @@ macro_rules! functions {
                 match self { $($(Function::$function => wire_name!($function $($name)?),)*)* }
             }
 
-            /// The function with this name on the wire.
+            /// Looks up a function by its wire name.
             pub fn named(name: &str) -> Option<Function> {
                 match name {
                     $($(wire_name!($function $($name)?) => Some(Function::$function),)*)*
@@ -117,11 +117,11 @@ functions! {
     Read, Always: C_GetObjectSize C_GetAttributeValue C_WrapKey C_WrapKeyAuthenticated;
     Create, WithSameKey: C_CreateObject C_CopyObject C_GenerateKey C_GenerateKeyPair C_UnwrapKey
         C_UnwrapKeyAuthenticated C_DeriveKey C_DecapsulateKey;
-    // A second ciphertext would not belong to the key that the first request created.
+    // A retry would return a ciphertext that does not match the key created by the first request.
     Create, Never: C_EncapsulateKey;
     Change, Always: C_SetAttributeValue RestoreObject = "restore object";
     Change, UnlessGone: C_DestroyObject;
-    // A wrong PIN would count twice, or the old PIN is wrong by now.
+    // A retry would count a wrong PIN twice, or fail because the PIN has already changed.
     Change, Never: C_InitToken C_InitPIN C_SetPIN;
     Login, OnceElsewhere: C_Login C_LoginUser;
     Login, Always: C_Logout KeepLogin = "keep login" RestoreLogin = "log in again";
@@ -175,7 +175,7 @@ functions! {
 }
 
 impl Function {
-    /// For a dual-function call: the update of its cipher, and that of the operation which gets the plaintext.
+    /// Splits a dual-function call into its cipher update and the update of the operation that processes the plaintext.
     pub const fn halves(self) -> Option<[Function; 2]> {
         use Function::*;
         match self {
@@ -206,7 +206,7 @@ impl Function {
         matches!(self.class(), Class::Operation(..) | Class::OperationState) || self.is_context_login(words)
     }
 
-    /// Whether a call with these arguments gives the PIN for a key with CKA_ALWAYS_AUTHENTICATE.
+    /// Whether a call with these arguments is a context-specific login, for a key with CKA_ALWAYS_AUTHENTICATE.
     pub fn is_context_login(self, words: &[u64]) -> bool {
         matches!(self, Function::C_Login | Function::C_LoginUser)
             && words.get(1) == Some(&CKU_CONTEXT_SPECIFIC)

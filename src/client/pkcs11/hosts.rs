@@ -1,7 +1,8 @@
-//! The services of one slot: which of them answer, and which has the least to do. A socket counts as a slot's only host.
+//! Load balancing and failover across the hosts of one slot. A Unix socket counts as a slot's only host.
 //!
-//! No thread watches them, because programs may forbid threads. A host that failed rests for a while. Then the next call that
-//! would go there asks it for a sign of life first. When all hosts have failed for long, `outage` decides which call probes them.
+//! There is no monitoring thread, because programs may forbid threads. A failed host is skipped for a backoff period.
+//! After that, the next call that would use it runs a health check first. During a long outage of all hosts, the
+//! circuit breaker in `outage` decides which call probes them.
 
 use crate::pkcs11::connection::{Answered, Manner, Missed, Service, host_of};
 use crate::pkcs11::outage::{Admission, Breaker, HostSet};
@@ -17,7 +18,7 @@ use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::locked;
 use strongroom_model::config::{Address, RemoteSlot};
 
-/// A host rests so many times as long as it kept a call waiting in vain, within these bounds.
+/// A failed host is skipped for this multiple of the time that it cost a call, within the bounds below.
 const REST: u32 = 60;
 const SHORTEST_REST: Duration = Duration::from_secs(1);
 const LONGEST_REST: Duration = Duration::from_secs(60);
@@ -27,15 +28,15 @@ pub struct Hosts {
     breaker: Breaker,
     all: Vec<Host>,
     room_for: RoomFor,
-    /// Random, and the same in forked children. With the number of the process it says which host this one prefers, so the
-    /// workers of a server take the hosts in turn.
+    /// A random offset that forked children inherit. Together with the process ID it selects the preferred host, so
+    /// that a server's worker processes are spread round-robin over the hosts.
     chance: usize,
     first: usize,
 }
 
 struct Host {
     service: Service,
-    /// How many calls of this process are under way there.
+    /// The number of this process's calls that are in flight at this host.
     busy: AtomicUsize,
     rest: Mutex<Option<Rest>>,
 }
@@ -48,15 +49,15 @@ struct Rest {
 
 pub type Machine = (usize, Option<std::net::SocketAddr>);
 
-/// Where calls go.
+/// The destination of a request.
 #[derive(Clone, Copy)]
 pub enum To {
-    /// To the present application of the host at this place, or to a new one.
+    /// The current application of the host with this index, or a new one if there is none.
     Host(usize),
     Application(u64),
 }
 
-/// A call that is under way at a host, until this is dropped.
+/// Counts a call as in flight at a host until it is dropped.
 pub struct Busy<'a>(&'a AtomicUsize);
 
 impl Drop for Busy<'_> {
@@ -96,7 +97,7 @@ impl Hosts {
         self.all.len()
     }
 
-    /// The places of all hosts, in the order in which this process prefers them.
+    /// The indices of all hosts, in this process's order of preference.
     pub fn in_order(&self) -> impl Iterator<Item = usize> + use<> {
         (self.first..self.count()).chain(0..self.first)
     }
@@ -126,7 +127,7 @@ impl Hosts {
         self.was_there() && !self.breaker.is_open()
     }
 
-    /// Tells if one of the services answers.
+    /// Checks whether any of the services is reachable.
     pub fn is_there(&self) -> bool {
         (0..self.count()).any(|_| {
             let host = self.preferred();
@@ -153,7 +154,7 @@ impl Hosts {
         };
         let begun = Instant::now();
         let reachable = match &self.dialer.slot.service[..] {
-            // A socket that was missing may now start its service on demand, which takes longer than a probe.
+            // A socket that was missing may now start its service on demand, which takes longer than a probe allows.
             [Address::Unix(path)] => {
                 HostSet::from(self.breaker.is_refused_locally() || !alive::socket_hangs(path, timeout))
             }
@@ -164,8 +165,8 @@ impl Hosts {
         Some(reachable)
     }
 
-    /// Probes the cached addresses of these hosts at once, and returns the hosts that answer. If none does, their names may have
-    /// new addresses, so those that are due are looked up.
+    /// Probes the cached addresses of these hosts in parallel, and returns the hosts that respond. If none does, their
+    /// addresses may have changed, so names that are due for a refresh are resolved again.
     fn probe(&self, hosts: HostSet, need: Need, timeout: Duration) -> HostSet {
         let names = || {
             let chosen = self.services().enumerate().filter(|(host, _)| hosts & 1 << host != 0);
@@ -188,7 +189,7 @@ impl Hosts {
         }
     }
 
-    /// A host that passes a health probe now. A failed probe does not begin an outage.
+    /// Returns a host that passes a health check now. A failed check does not start an outage.
     pub fn responsive(&self) -> Option<usize> {
         let hosts = self.reachable().unwrap_or_else(|| match &self.dialer.slot.service[..] {
             [Address::Unix(path)] => {
@@ -200,27 +201,28 @@ impl Hosts {
         self.in_order().find(|host| hosts & 1 << host != 0)
     }
 
-    /// Whether the application with this number is still there, as far as is known.
+    /// Whether this application still exists, as far as the client knows.
     pub fn has(&self, application: u64) -> bool {
         self.all[host_of(application)].service.present() == Some(application)
     }
 
-    /// Which machine has the present application of a host. A name with several addresses stands for several machines.
+    /// Identifies the machine that has a host's current application. A host name with several addresses stands for
+    /// several machines.
     pub fn machine(&self, host: usize) -> Machine {
         (host, self.all[host].service.peer())
     }
 
-    /// Whether a host failed, and has not answered since.
+    /// Whether a host has failed and has not responded since.
     pub fn is_resting(&self, host: usize) -> bool {
         locked(&self.all[host].rest).is_some()
     }
 
-    /// Whether another host could take this one's place.
+    /// Whether another host is available for failover.
     pub fn has_other(&self, host: usize) -> bool {
         (0..self.count()).any(|other| other != host && !self.is_resting(other))
     }
 
-    /// The host with the fewest calls of this process.
+    /// Returns the usable host with the fewest in-flight calls from this process.
     pub fn least_busy(&self) -> usize {
         let mut order: Vec<usize> = self.in_order().collect();
         order.sort_by_cached_key(|host| self.all[*host].busy.load(Ordering::Relaxed));
@@ -232,7 +234,7 @@ impl Hosts {
         self.first_usable(self.in_order())
     }
 
-    /// The first of these hosts that does not rest. If all do, the one that failed longest ago.
+    /// Returns the first of these hosts that is not in backoff. If all are, returns the one that failed longest ago.
     fn first_usable(&self, mut order: impl Iterator<Item = usize>) -> usize {
         if let Some(reachable) = self.reachable() {
             return order.find(|host| reachable & 1 << host != 0).unwrap_or(self.first);
@@ -247,7 +249,7 @@ impl Hosts {
         match &mut *locked(&self.all[host].rest) {
             None => return true,
             Some(rest) if begun < rest.since + rest.time => return false,
-            // Other threads do not ask meanwhile.
+            // Extend the backoff, so that other threads do not probe at the same time.
             Some(rest) => *rest = Rest { since: begun, time: LONGEST_REST },
         }
         let service = &self.all[host].service;
@@ -272,14 +274,15 @@ impl Hosts {
         }
     }
 
-    /// Lets a host rest that kept a call waiting for so long. Programs do not all come back at the same moment.
+    /// Puts a host into backoff after it cost a call the time `wasted`. Jitter keeps programs from all retrying at
+    /// once.
     fn rest(&self, host: usize, wasted: Duration) {
         let time = (wasted * REST).clamp(SHORTEST_REST, LONGEST_REST);
         let time = time - time * u32::from(random() as u8) / 1024;
         *locked(&self.all[host].rest) = Some(Rest { since: Instant::now(), time });
     }
 
-    /// Ends an application whose host is of no use for now.
+    /// Abandons an application, and puts its host into backoff.
     pub fn give_up(&self, application: u64, wasted: Duration) {
         self.rest(host_of(application), wasted);
         self.all[host_of(application)].service.lose(application);
@@ -294,7 +297,7 @@ impl Hosts {
         Manner { has_other: self.has_other(host), ..manner }
     }
 
-    /// Sends calls: [`Service::call`].
+    /// Sends requests with [`ConnectionPool::call`], and records whether the host responded.
     pub fn call(
         &self,
         to: To,
@@ -328,7 +331,7 @@ impl Hosts {
 mod tests {
     use super::*;
 
-    /// Hosts that nobody connects to.
+    /// Three hosts with unreachable addresses. The tests never connect to them.
     fn three() -> Hosts {
         let service = vec![Address::Unix("nowhere".into()); 3];
         Hosts::new(RemoteSlot { id: 0, service, account: None, identity: None, theirs: 0 }, |_| Ok(()))

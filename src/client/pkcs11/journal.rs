@@ -5,13 +5,13 @@
 
 use crate::pkcs11::function::OperationSet;
 
-/// How many bytes of requests are kept for one operation. A longer one cannot be replayed.
+/// The maximum size of one operation's journaled requests, in bytes. A longer operation cannot be replayed.
 const MAX_BYTES: usize = 64 << 10;
 
 #[derive(Clone, Default)]
 pub struct Journal {
     entries: Vec<Entry>,
-    /// The operations whose requests are no longer all here.
+    /// The operations whose journal is incomplete, and which therefore cannot be replayed.
     truncated: OperationSet,
 }
 
@@ -19,11 +19,11 @@ pub struct Journal {
 pub struct Entry {
     pub operation: OperationSet,
     pub message: Vec<u8>,
-    /// The [`fingerprint`] of the response that the program got. `None`: it got CKR_OK, and no output.
+    /// The [`fingerprint`] of the response that the program received. `None` means CKR_OK without output.
     pub response: Option<u64>,
-    /// The session's present host has executed it.
+    /// Whether the session's current host has executed this request.
     pub is_sent: bool,
-    /// The bytes of this entry and of the earlier ones of its operation.
+    /// The combined size in bytes of this entry and all earlier entries of the same operation.
     total: usize,
 }
 
@@ -45,7 +45,7 @@ impl Journal {
         self.entries.iter().any(|entry| !entry.is_sent && entry.response.is_none())
     }
 
-    /// Whether a further request of this length can be kept.
+    /// Whether another request of this length fits into the operation's journal.
     pub fn has_room(&self, operation: OperationSet, length: usize) -> bool {
         operation & self.truncated == 0 && self.bytes(operation) + length <= MAX_BYTES
     }
@@ -54,7 +54,8 @@ impl Journal {
         self.entries.iter().rfind(|entry| entry.operation == operation).map_or(0, |entry| entry.total)
     }
 
-    /// Adds a request that the host has executed. `response`: its body, unless that was CKR_OK without output.
+    /// Records a request that the host has executed. `response` is the response body, or `None` for CKR_OK without
+    /// output.
     pub fn record(&mut self, operation: OperationSet, message: &[u8], response: Option<&[u8]>) {
         if self.has_room(operation, message.len()) {
             self.push(operation, message, response.map(fingerprint), true);
@@ -63,7 +64,7 @@ impl Journal {
         }
     }
 
-    /// Adds a request that the host has yet to get. The caller has checked [`Journal::has_room`].
+    /// Records a request that has not been sent yet. The caller must have checked [`Journal::has_capacity`].
     pub fn defer(&mut self, operation: OperationSet, message: &[u8]) {
         self.push(operation, message, None, false);
     }
@@ -73,18 +74,19 @@ impl Journal {
         self.entries.push(Entry { operation, message: message.to_vec(), response, is_sent, total });
     }
 
-    /// From now on, these operations cannot be replayed. Their Init stays for [`Journal::rewind`].
+    /// Marks these operations as not replayable. Their Init request is kept for [`Journal::rewind`].
     pub fn truncate(&mut self, operations: OperationSet) {
         self.keep_init(operations);
         self.truncated |= operations;
     }
 
-    /// Between two messages, their operation needs only its Init.
+    /// Discards everything but the Init request, which is all that a message-based operation needs between two
+    /// messages.
     pub fn rewind(&mut self, operation: OperationSet) {
         self.truncated &= !self.keep_init(operation);
     }
 
-    /// Returns the operations that have an Init.
+    /// Removes all but the first entry (the Init request) of these operations. Returns the operations that have one.
     fn keep_init(&mut self, operations: OperationSet) -> OperationSet {
         let mut found = 0;
         self.entries.retain(|entry| {

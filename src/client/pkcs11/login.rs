@@ -1,4 +1,5 @@
-//! The program's login. The client keeps a secret that restores it at any host, without the PIN.
+//! Login state on the client. The client keeps a secret with which it can resume the login at any host, without the
+//! PIN.
 
 use crate::pkcs11::connection::{Missed, Service, host_of};
 use crate::pkcs11::function::Function;
@@ -14,29 +15,29 @@ use std::time::{Duration, Instant};
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::locked;
 
-/// Who is logged in, for all sessions.
+/// The program's current login, which all its sessions share.
 #[derive(Clone)]
 pub(crate) struct Login {
     /// CKU_SO or CKU_USER.
     user_type: CK_USER_TYPE,
-    /// What restores the login. `None`: the service keeps no logins.
+    /// The secret that resumes the login. `None` if the service does not support resumable logins.
     secret: Option<Vec<u8>>,
-    /// Counts the program's logins from 1. A new PIN counts as one.
+    /// The sequence number of this login, starting at 1. A PIN change also gets a new number.
     number: u64,
-    /// The number that it had before any new PIN.
+    /// The sequence number of the original login, before any PIN change.
     first_number: u64,
     check: CheckSchedule,
 }
 
-/// C_GetSessionInfo asks about the login if no call was answered for this long.
+/// C_GetSessionInfo checks the login at the service if no response has arrived for this long.
 pub const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// A busy program asks less often: its calls with private keys report the end of the login themselves.
+/// A busy program checks less often, because its private-key calls already fail when the login has ended.
 const BUSY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const CHECK_TIMEOUT: Duration = Duration::from_millis(500);
-/// After a check without a response, the next one waits for this multiple of the time lost.
+/// After a check gets no response, the next one is delayed by this multiple of the time lost.
 const CHECK_BACKOFF: u32 = 16;
 
-/// When C_GetSessionInfo next asks a host whether the login has ended.
+/// Determines when C_GetSessionInfo next checks with a host whether the login has ended.
 #[derive(Clone, Copy)]
 struct CheckSchedule {
     last_check: Instant,
@@ -58,7 +59,7 @@ impl CheckSchedule {
 }
 
 impl State {
-    /// Notes that a host has answered one of the program's calls.
+    /// Postpones the next login check, because a host has just responded to a call.
     pub(crate) fn postpone_login_check(&mut self) {
         if let Some(login) = &mut self.login {
             let now = Instant::now();
@@ -70,14 +71,14 @@ impl State {
         self.login.as_ref().map(|login| login.user_type)
     }
 
-    /// Whether an application has the program's present login, or has none as the program.
+    /// Whether an application's login state matches the program's: the same login, or both logged out.
     pub(crate) fn has_login(&mut self, application: u64) -> bool {
         let own = self.login.as_ref().map(|login| login.number);
         self.application(application).and_then(|application| application.login) == own
     }
 
-    /// Ends the login, and the private session objects with it. `is_lost`: the program did not ask for this. Its private
-    /// operations then stay, so that their next call can report it.
+    /// Ends the login, and removes the private session objects. `is_lost` means that the program did not log out
+    /// itself. Its private operations then stay active, so that their next call can report the error.
     fn end_login(&mut self, is_lost: bool) {
         (self.login, self.has_lost_login) = (None, is_lost);
         self.generation += 1;
@@ -91,7 +92,8 @@ impl State {
         self.sessions.values_mut().for_each(|session| session.end_operations(session.operations.private()));
     }
 
-    /// Notes that an application's login was replaced. It has dropped what was private under the earlier one.
+    /// Records that an application's login was replaced. The application has dropped the private objects and operations
+    /// of its earlier login.
     fn set_login_at(&mut self, id: u64, number: Option<u64>) {
         let Some(application) = self.application(id) else { return };
         let had_login = std::mem::replace(&mut application.login, number).is_some();
@@ -109,7 +111,7 @@ impl Slot {
         if call.function.is_context_login(&call.request.words) {
             let code = self.call(call, deliver)?;
             if code == CKR_PIN_LOCKED {
-                // That logs the user out, at the other hosts too.
+                // A locked PIN logs the user out, so do the same at the other hosts.
                 self.log_out_everywhere(false);
             }
             return Ok(code);
@@ -143,7 +145,8 @@ impl Slot {
         Ok(())
     }
 
-    /// C_SetPIN and C_InitPIN. A new PIN may bring new keys, which the secret of the login must restore too.
+    /// C_SetPIN and C_InitPIN. A PIN change may replace the user's keys, so the login's resumption secret is renewed
+    /// too.
     pub(crate) fn change_pin(&self, call: &mut Call<'_>, deliver: Deliver<'_>) -> Result<CK_RV> {
         let _one_at_a_time = locked(&self.login_change);
         let login = locked(&self.state).login.as_ref().map(|login| (login.user_type, login.first_number));
@@ -153,8 +156,8 @@ impl Slot {
         }
     }
 
-    /// Makes a call, and asks for the secret of the resulting login in the same round trip. `first_number`: that of the login
-    /// that continues, if it is no new one.
+    /// Makes a call, and requests the resumption secret of the resulting login in the same round trip. `first_number`
+    /// identifies the login that continues, or is `None` for a new login.
     fn call_and_keep_login(
         &self,
         call: &mut Call<'_>,
@@ -193,8 +196,8 @@ impl Slot {
         Ok(CKR_OK)
     }
 
-    /// Gives an application the program's present login, if the service agrees, and ends any other there. The caller holds
-    /// `recovery`.
+    /// Resumes the program's current login in an application, if the service accepts it, and ends any other login
+    /// there. The caller must hold the `recovery` lock.
     pub(crate) fn update_login(&self, id: u64) -> Attempt<()> {
         let (application, login) = {
             let mut state = locked(&self.state);
@@ -224,12 +227,12 @@ impl Slot {
             CKR_USER_ALREADY_LOGGED_IN => {
                 state.application(id).into_iter().for_each(|there| there.login = Some(login.number));
             }
-            // The host does not know the user or their password yet.
+            // The user or their password has not been replicated to this host yet.
             CKR_PENDING if self.hosts.has_other(host_of(id)) => {
                 self.hosts.give_up(id, CATCHING_UP);
                 return Err(Missed::Ended);
             }
-            // The service is short of something, and may agree the next time.
+            // A transient failure, such as a lack of resources. A retry may succeed.
             CKR_FUNCTION_FAILED | CKR_HOST_MEMORY | CKR_DEVICE_MEMORY | CKR_DEVICE_ERROR | CKR_PENDING => {
                 return Err(Missed::Absent(Error::of(code)));
             }
@@ -242,7 +245,7 @@ impl Slot {
         Ok(())
     }
 
-    /// Ends the login here, and at all hosts that have it.
+    /// Ends the login in the client and at every host that has it.
     fn log_out_everywhere(&self, is_lost: bool) {
         locked(&self.state).end_login(is_lost);
         let _recovery = locked(&self.recovery);
@@ -254,7 +257,7 @@ impl Slot {
         self.hosts.services().for_each(Service::forget_login);
     }
 
-    /// C_Logout. It waits for no service that is away.
+    /// C_Logout. Does not wait for unreachable services.
     pub(crate) fn log_out(&self) -> Result<CK_RV> {
         let _one_at_a_time = locked(&self.login_change);
         let state = locked(&self.state);
@@ -266,7 +269,7 @@ impl Slot {
         Ok(CKR_OK)
     }
 
-    /// Asks a host whether the program is still logged in, if it was. An officer may have ended the login.
+    /// If the program is logged in, checks with a host that the login is still valid. An officer may have ended it.
     pub(crate) fn verify_login(&self, session: Option<u64>, host: Option<usize>) -> Result<()> {
         let Some(before) = locked(&self.state).login.as_ref().map(|login| login.number) else {
             return Ok(());
@@ -284,8 +287,8 @@ impl Slot {
         Ok(())
     }
 
-    /// As [`Slot::verify_login`], for C_GetSessionInfo: programs call that often, and rely on it during an outage. So this asks
-    /// only when a check is due, never retries, and keeps the login if no host answers promptly.
+    /// Like [`Slot::verify_login`], but for C_GetSessionInfo, which programs call often and rely on during an outage.
+    /// It sends a request only when a check is due, never retries, and keeps the login if no host responds promptly.
     pub(crate) fn refresh_login(&self, session: u64) {
         let (number, applications) = {
             let state = &mut *locked(&self.state);
@@ -327,7 +330,8 @@ impl Slot {
         }
     }
 
-    /// Ends the login with this number, which a host no longer has. Another thread may have logged in meanwhile.
+    /// Ends the login with this number because a host no longer has it. Does nothing if another thread has logged in
+    /// again.
     fn lose_login(&self, number: u64) {
         if locked(&self.state).login.as_ref().is_some_and(|login| login.number == number) {
             self.log_out_everywhere(true);

@@ -1,13 +1,13 @@
-//! Remote PKCS#11 sessions. The client owns the session state, and recreates it at a host after a restart, a failover or a fork.
-//! Start with [`slot`].
+//! Remote PKCS#11 sessions. The client owns the session state, and recreates it at a host after a restart, a failover
+//! or a fork. Start with [`slot`].
 //!
 //! | module | purpose |
 //! |---|---|
 //! | `response`, `function` | responses, and the table of each function's retry rule |
-//! | `connection`, `hosts`, `outage` | the connections to one host and to all hosts of a slot, and the circuit breaker |
-//! | `slot`, `attempt`, `tries`, `numbers` | the calls of one slot: retries, one round trip, backoff, idempotency keys |
-//! | `routing`, `changes` | which host gets a call, and which writes it must have seen first |
-//! | `sessions`, `login`, `objects`, `operations`, `journal`, `saved`, `search` | the state that the client owns |
+//! | `connection`, `hosts`, `outage` | connection pool, load balancing, circuit breaker |
+//! | `slot`, `attempt`, `retry`, `idempotency` | the calls of one slot: retry loop, one round trip, backoff, idempotency keys |
+//! | `routing`, `read_your_writes` | which host gets a call, and which writes it must have seen first |
+//! | `sessions`, `login`, `objects`, `operations`, `journal`, `operation_state`, `search` | the state that the client owns |
 //! | `recovery`, `replay` | rebuild that state at a host |
 //! | `fork` | the process-wide locks that a fork holds |
 

@@ -1,21 +1,21 @@
-//! Idempotency keys for requests that create objects. No other request has the same one, in any process.
+//! Idempotency keys for requests that create objects. Each key is unique across all processes.
 //!
-//! The first half of a key is random. The second half counts up, and the handles of session objects follow from it. So ascending
-//! handles are the order of creation, at every host and in forked children.
+//! The first half of a key is random. The second half is a counter, from which the handles of session objects are
+//! derived. Handles therefore ascend in creation order, at every host and in forked children.
 
 use crate::protocol::Number;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// A request may create several objects, each with a handle of its own.
+/// The counter increment per request. A request may create several objects, and each needs its own handle.
 const STEP: u64 = 256;
 
-/// The keys of one slot in one process.
+/// Generates the idempotency keys of one slot in one process.
 #[derive(Default)]
 pub struct Numbers {
-    /// `None` if the system gives no random bytes: then requests have no keys.
+    /// `None` if the OS provides no randomness; requests then carry no idempotency key.
     seed: OnceLock<Option<Seed>>,
-    /// The counter of the parent process at the fork. `None` if it had no key yet.
+    /// The parent process's counter at the time of the fork. `None` if the parent had not generated a key yet.
     inherited: Option<u64>,
     count: AtomicU64,
 }
@@ -27,7 +27,7 @@ struct Seed {
 }
 
 impl Numbers {
-    /// The keys of a forked child, which continue after those of its parent.
+    /// Returns the generator for a forked child, whose counter continues after the parent's.
     pub fn for_child(&self) -> Numbers {
         let seed = self.seed.get().copied().flatten();
         let counter = seed.map(|seed| seed.start + self.count.load(Ordering::Relaxed) * STEP);
@@ -35,7 +35,8 @@ impl Numbers {
     }
 
     pub fn next(&self) -> Option<Number> {
-        /// Records whose keys begin alike lie side by side in the token's file, which makes a commit quicker.
+        /// This many consecutive keys share a prefix. Their records are then adjacent in the token's file, which speeds
+        /// up commits.
         const TOGETHER: u64 = 32;
         let Seed { prefix, start } = (*self.seed.get_or_init(|| self.new_seed()))?;
         let count = self.count.fetch_add(1, Ordering::Relaxed);

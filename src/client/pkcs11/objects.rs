@@ -1,5 +1,7 @@
-//! The program's session objects. A service has them only in memory, so it gives the client a sealed copy of each. The client
-//! cannot read that copy, and hands it to whichever host needs the object: after a restart, a failover or a fork.
+//! Recovery of the program's session objects.
+//!
+//! A service keeps session objects only in memory, so it gives the client a sealed (encrypted) copy of each. The client
+//! cannot read the copy. It sends it to whichever host needs the object after a restart, a failover or a fork.
 
 use crate::pkcs11::connection::{Manner, Missed, host_of};
 use crate::pkcs11::function::{Class, Function};
@@ -19,11 +21,12 @@ use strongroom_model::config::MOST_HOSTS;
 /// How many objects are restored in one round trip. Their responses must fit into the socket's buffer.
 const RESTORE_BATCH: usize = 256;
 
-/// With these, a host is short of something. The call that needs the objects fails, and the next one tries again.
+/// Errors that indicate a temporary problem at the host. The call that needs the objects fails, and the next call
+/// retries.
 const TRANSIENT: [CK_RV; 5] =
     [CKR_HOST_MEMORY, CKR_DEVICE_MEMORY, CKR_FUNCTION_FAILED, CKR_DEVICE_ERROR, CKR_DEVICE_REMOVED];
 
-/// Whether this is the handle of a session object. Handles of token objects have a bit of their own, and are the same at all
+/// Whether this is the handle of a session object. Handles of token objects have bit 62 set, and are the same at all
 /// hosts.
 pub fn is_session_object(handle: u64) -> bool {
     const TOKEN_OBJECT: u64 = 1 << 62;
@@ -34,11 +37,11 @@ pub fn is_session_object(handle: u64) -> bool {
 pub(crate) struct SessionObjects {
     /// By handle, which is the order of creation.
     all: BTreeMap<u64, SessionObject>,
-    /// The session and the handle of each.
+    /// An index of (session, object handle) pairs.
     by_session: BTreeSet<(u64, u64)>,
-    /// For each host: the application that needs no object restored.
+    /// For each host: the application that is known to have all objects, if any.
     complete: [Option<u64>; MOST_HOSTS],
-    /// Rises whenever an application may cease to be complete.
+    /// Incremented whenever an entry of `complete` may become invalid.
     version: u64,
     /// A host has refused to restore an object.
     has_refused: bool,
@@ -48,9 +51,9 @@ pub(crate) struct SessionObjects {
 struct SessionObject {
     session: u64,
     is_private: bool,
-    /// The request that restores it. `None` if there is none.
+    /// The encoded request that restores the object. `None` if it cannot be restored.
     restore: Option<Arc<[u8]>>,
-    /// The applications that have it, each with whether it has the latest attributes.
+    /// The applications that have the object, each with whether its attributes there are up to date.
     replicas: Vec<(u64, bool)>,
 }
 
@@ -64,7 +67,7 @@ pub(crate) struct Reported {
 impl Reported {
     pub fn of(object: &SealedObject<'_>, room_for: RoomFor) -> Reported {
         let mut message = Writer::default();
-        // The message is copied once more.
+        // Reserve twice the size, because the message is copied once more.
         let can_restore =
             !object.sealed.is_empty() && message.reserve(2 * object.sealed.len(), room_for).is_ok();
         let restore = can_restore.then(|| {
@@ -75,12 +78,13 @@ impl Reported {
         Reported { handle: object.handle, is_private: object.is_private, restore }
     }
 
-    /// The objects in a successful response to this request.
+    /// Extracts the created or changed objects from a successful response to this request.
     pub fn all(call: &Call<'_>, message: &[u8], response: &Response<'_>, room_for: RoomFor) -> Vec<Reported> {
         if let Some(trailer) = &response.trailer {
             return trailer.objects.iter().map(|object| Reported::of(object, room_for)).collect();
         }
-        // An older service seals nothing. These two calls can be repeated, and their idempotency key gives the same handle.
+        // An older service returns no sealed copies. These two calls can be replayed instead: their idempotency key
+        // yields the same handle.
         let words = &call.request.words;
         let (handle, restore) = match call.function {
             Function::C_CreateObject | Function::C_CopyObject => {
@@ -117,7 +121,7 @@ impl SessionObjects {
         self.all.is_empty() || self.complete[host_of(application)] == Some(application)
     }
 
-    /// Notes an object that this application has just created for this session, or changed.
+    /// Records an object that this application has just created for `session`, or changed if that is `None`.
     fn store(&mut self, application: u64, session: Option<u64>, reported: Reported) {
         let Reported { handle, is_private, restore } = reported;
         let was_complete = self.are_all_at(application);
@@ -146,7 +150,7 @@ impl SessionObjects {
         self.by_session.range((session, 0)..=(session, u64::MAX)).next().is_some()
     }
 
-    /// Returns whether the session had any.
+    /// Removes all objects of a session. Returns whether there were any.
     pub fn remove_of_session(&mut self, session: u64) -> bool {
         let removed = self.by_session.extract_if((session, 0)..=(session, u64::MAX), |_| true);
         removed.filter_map(|(_, handle)| self.all.remove(&handle)).count() > 0
@@ -157,8 +161,8 @@ impl SessionObjects {
         self.by_session.retain(|(_, handle)| self.all.contains_key(handle));
     }
 
-    /// An application has another login, under which it may restore objects that it refused before. `has_dropped_private`:
-    /// an earlier login ended there.
+    /// Records that an application's login has changed, so it may now restore objects that it refused before.
+    /// `has_dropped_private` means that an earlier login ended there, which destroyed the private objects.
     pub fn login_changed_at(&mut self, application: u64, has_dropped_private: bool) {
         for object in self.all.values_mut().filter(|object| has_dropped_private && object.is_private) {
             object.replicas.retain(|(other, _)| *other != application);
@@ -175,7 +179,8 @@ impl SessionObjects {
         }
     }
 
-    /// Notes that an application has restored an object by this request. Returns false if the object was destroyed meanwhile.
+    /// Records that an application has restored an object from this request. Returns false if the object was destroyed
+    /// in the meantime.
     fn restored(&mut self, handle: u64, application: u64, message: &Arc<[u8]>) -> bool {
         let Some(object) = self.all.get_mut(&handle) else { return false };
         let is_current = object.restore.as_ref().is_some_and(|latest| Arc::ptr_eq(latest, message));
@@ -185,7 +190,8 @@ impl SessionObjects {
 }
 
 impl State {
-    /// Notes the objects that a successful call created or changed. `has_trailer`: the service reports all of them.
+    /// Records the objects that a successful call created or changed. If `has_trailer`, the service has reported all of
+    /// them.
     pub(crate) fn store_objects(&mut self, call: &Call<'_>, reported: Vec<Reported>, has_trailer: bool) {
         let is_new = call.function.class() == Class::Create;
         let Some(session) = call.session.and_then(|number| self.sessions.get_mut(&number)) else { return };
@@ -221,7 +227,7 @@ impl Slot {
         let _ = self.ask(To::Application(id), &request(Function::C_DestroyObject, vec![anchor, handle], 0));
     }
 
-    /// Gives an application all session objects that it lacks. The caller holds `recovery`.
+    /// Restores all session objects that an application lacks. The caller must hold the `recovery` lock.
     pub(crate) fn restore_objects(&self, application: u64) -> Attempt<()> {
         let mut missing = BTreeMap::<u64, Vec<(u64, Arc<[u8]>)>>::new();
         let version = {
@@ -257,8 +263,10 @@ impl Slot {
         Ok(())
     }
 
-    /// An object that the host refuses does not exist there, such as the copy of a key that was destroyed. The client keeps it,
-    /// because the host may just be an older one.
+    /// Restores a batch of objects in one round trip.
+    ///
+    /// The host may refuse an object, such as the copy of a key that was since destroyed. The client still keeps it,
+    /// because the host may merely run an older release.
     fn restore_batch(&self, application: u64, session: u64, batch: &[(u64, Arc<[u8]>)]) -> Attempt<()> {
         let mut messages = Writer::default();
         messages.reserve(batch.iter().map(|(_, message)| message.len()).sum(), self.room_for)?;

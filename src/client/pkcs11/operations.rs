@@ -1,12 +1,13 @@
-//! What the client knows of one session's operations.
+//! The client's view of one session's cryptographic operations.
 //!
-//! The service decides what a call does to an operation, and reports the result in each response ([`OperationStatus`]). The
-//! client keeps that report and the [`Journal`]. An active operation is either at the session's host, or pending: then its
-//! requests go to the host together with its next call.
+//! The service decides what a call does to an operation, and reports the result in each response ([`OperationStatus`]).
+//! The client keeps that status and the [`Journal`]. An active operation either exists at the session's host, or is
+//! pending: its journaled requests are then sent together with its next call.
 //!
-//! Two kinds of call return CKR_OK without a round trip, because only another process could make them fail: an Init that repeats
-//! the last accepted one, and data for a digest, signature or verification. Both need the slot's generation to be unchanged,
-//! and are sent before the program itself changes or destroys a key.
+//! Two kinds of call are deferred, and return CKR_OK without a round trip, because only another process could make them
+//! fail: an Init that repeats the last accepted one, and input for a digest, signature or verification. Both require
+//! that the slot's generation is unchanged. Deferred calls are sent before the program itself changes or destroys a
+//! key.
 
 use crate::pkcs11::function::{Class, Function, MESSAGE_OPERATIONS, OperationSet, Step, VERIFY_SIGNATURE};
 use crate::pkcs11::journal::Journal;
@@ -35,17 +36,17 @@ pub struct Operations {
     /// The active operations that are not pending.
     at_host: OperationSet,
     journal: Journal,
-    /// A request of an active operation names a session object.
+    /// Whether a request of an active operation refers to a session object.
     pub uses_session_objects: bool,
-    /// The slot's generation at which the two following fields were confirmed.
+    /// The slot's generation for which `confirmed` and `accepted` are valid.
     generation: u64,
-    /// The operations whose keys were usable.
+    /// The operations whose keys the service has confirmed to be usable.
     confirmed: OperationSet,
     /// The last Init that the service accepted, and the status of the operation that it started.
     accepted: Option<(InitArguments, OperationStatus)>,
 }
 
-/// What the service answered to a call.
+/// The service's response to a call, with the request that caused it.
 pub struct Outcome<'a> {
     pub code: CK_RV,
     /// The request as it was sent.
@@ -66,12 +67,12 @@ impl Call<'_> {
         }
     }
 
-    /// Whether its output buffer, the last argument but one, is NULL.
+    /// Whether this is a length query: the output buffer, which is the second-to-last argument, is NULL.
     fn asks_length(&self) -> bool {
         matches!(self.request.words[..], [.., 0, _])
     }
 
-    /// The operations that this call ends if it succeeds, wherever they are.
+    /// The operations that this call cancels if it succeeds, whether they are pending or at the host.
     fn cancels(&self) -> OperationSet {
         let argument = self.request.words.get(1).copied().unwrap_or_default();
         match (self.function, self.function.class()) {
@@ -98,7 +99,7 @@ impl Operations {
         self.journal.has_deferred()
     }
 
-    /// Makes operations pending. Returns those of them that the host had.
+    /// Marks operations as pending, so that they are replayed. Returns those that the host had.
     pub fn make_pending(&mut self, operations: OperationSet) -> OperationSet {
         self.journal.entries(operations).for_each(|entry| entry.is_sent = false);
         let left = self.at_host & operations;
@@ -126,7 +127,7 @@ impl Operations {
         copy
     }
 
-    /// Takes over the operations of a snapshot, which the host has just restored from their saved state.
+    /// Adopts the operations of a snapshot, which the host has just restored from their saved state.
     pub fn restore(&mut self, snapshot: &Operations) {
         self.journal = snapshot.journal.clone();
         self.journal.entries(!0).for_each(|entry| entry.is_sent = true);
@@ -134,9 +135,9 @@ impl Operations {
         self.end(!snapshot.status.active);
     }
 
-    /// The operations of a call that needs no round trip of its own. `None` if it needs one.
+    /// Returns the call's operations if the call can be deferred, or `None` if it needs a round trip now.
     pub fn deferrable(&self, call: &Call<'_>, generation: u64) -> Option<OperationSet> {
-        /// An upper bound for what such a request has besides its data.
+        /// An upper bound on the size of such a request without its data, in bytes.
         const OVERHEAD: usize = 256;
         let Class::Operation(operations, step) = call.function.class() else { return None };
         let is_certain = match step {
@@ -155,7 +156,7 @@ impl Operations {
             .then_some(operations)
     }
 
-    /// Keeps a call that is [`Operations::deferrable`].
+    /// Journals a call that is [`Operations::deferrable`].
     pub fn defer(&mut self, operations: OperationSet, message: &[u8]) {
         if let Some((_, status)) = self.accepted.as_ref().filter(|_| self.status.active == 0) {
             (self.status, self.confirmed) = (*status, status.active);
@@ -166,7 +167,8 @@ impl Operations {
     /// Writes the journal entries that the host needs before it can execute this call.
     pub fn replay_for(&mut self, call: &Call<'_>, to: &mut Writer) -> Replay {
         let status = self.status;
-        // A PIN confirms the operation that asked last, so operations that wait for one keep their order.
+        // A context-specific login applies to the operation that requested it last, so operations that await a PIN must
+        // keep their order.
         let (essential, also) = match call.step() {
             _ if call.cancels() != 0 => (0, 0),
             (kind, Some(Step::Init)) => (kind & !status.replaceable, status.awaiting_pin & !kind),
@@ -192,13 +194,15 @@ impl Operations {
         self.at_host |= replayed;
         let (kinds, step) = call.step();
         let is_step = step.is_some_and(|step| step != Step::Init);
-        // A replay cannot make an operation replaceable, so one that is stays pending until a step continues it.
+        // A replay cannot recreate the replaceable state, so a replaceable operation stays pending until a call
+        // continues it.
         let replaceable = replayed & self.status.replaceable & !self.status.awaiting_pin;
         if replay.error.is_some() {
             self.accepted = None;
             let stale = self.make_pending(replay.failed | replaceable | kinds) | kinds;
             if is_step {
-                // As in the process, a cipher that fails leaves the other operation of a dual-function call alone.
+                // As with an in-process token, a failed cipher does not end the other operation of a dual-function
+                // call.
                 let cipher = kinds & replay.failed & CIPHERS;
                 self.end(if cipher != 0 { cipher } else { kinds });
             }
@@ -219,14 +223,15 @@ impl Operations {
         stale
     }
 
-    /// Takes over the status that the host reported, and records the call if later ones depend on it.
+    /// Adopts the status that the host reported, and journals the call if later calls depend on it.
     fn apply(&mut self, call: &mut Call<'_>, reported: OperationStatus, outcome: &Outcome<'_>) {
         let (before, succeeded) = (self.status, outcome.code == CKR_OK);
         let (kinds, step) = call.step();
         let started = if succeeded && step == Some(Step::Init) { kinds } else { 0 };
         let cancelled = if succeeded { call.cancels() } else { 0 };
         self.end(self.at_host & !reported.active | started | cancelled);
-        // Such as operations that C_SetOperationState restored.
+        // Operations that the client did not see start, such as those restored by C_SetOperationState, cannot be
+        // replayed.
         let unknown = reported.active & !self.status.active & !started;
         if unknown != 0 {
             self.journal.truncate(unknown);
@@ -286,7 +291,7 @@ impl Operations {
         }
     }
 
-    /// Notes that the service has accepted the keys of these operations.
+    /// Records that the service has accepted the keys of these operations.
     fn confirm(&mut self, call: &mut Call<'_>, kinds: OperationSet, outcome: &Outcome<'_>) {
         if self.generation != outcome.generation {
             (self.generation, self.confirmed, self.accepted) = (outcome.generation, 0, None);
@@ -302,7 +307,8 @@ impl Operations {
     }
 }
 
-/// The operations that a call with this return value has reached. A length query of a dual-function call reaches only the cipher.
+/// Returns the operations that processed a call with this return value. A length query of a dual-function call affects
+/// only the cipher.
 fn reached(call: &Call<'_>, code: CK_RV) -> OperationSet {
     let (kinds, _) = call.step();
     match code {
@@ -313,8 +319,8 @@ fn reached(call: &Call<'_>, code: CK_RV) -> OperationSet {
     }
 }
 
-/// The status after a call at an older service, which reports none. In doubt, an operation counts as active: then its calls go
-/// to the service, which knows.
+/// Infers the status after a call to an older service, which reports none. If in doubt, an operation counts as active,
+/// so that its calls go to the service, which has the real state.
 fn infer(before: OperationStatus, call: &Call<'_>, code: CK_RV) -> OperationStatus {
     /// The operations that nearly always have a private or secret key.
     const PRIVATE: OperationSet =

@@ -1,9 +1,10 @@
-//! What a process knows about the availability of a slot's services, across fork, C_Finalize and C_Initialize.
+//! The circuit breaker for a slot's services. Its state is process-wide, and survives fork, C_Finalize and
+//! C_Initialize.
 //!
-//! This is a circuit breaker. While it is closed, calls connect and retry. It opens when every host has failed and the outage has
-//! lasted for [`MAX_WAIT`], or at once if no service has ever answered. While it is open, calls fail without touching the
-//! network, except that one of them probes the hosts now and then. A host that passes the probe may be connected to. Only a
-//! successful greeting or call closes the breaker.
+//! While the breaker is closed, calls connect and retry. It opens when every host has failed and the outage has lasted
+//! for [`MAX_OUTAGE_WAIT`], or immediately if no service has ever responded. While it is open, calls fail without using
+//! the network, except that one call occasionally probes the hosts. Calls may connect to a host that passes the probe.
+//! Only a successful handshake or call closes the breaker.
 
 use crate::transport::alive::PROBE_TIMEOUT;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,7 +20,7 @@ pub const MAX_WAIT: Duration = Duration::from_secs(30);
 const BACKOFF_FACTORS: (u32, u32) = (4, 16);
 const MAX_PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Now and then a probe has a longer timeout, or a host behind a slow link would never pass.
+/// An occasional probe has a longer timeout, or a host behind a slow link would never pass.
 const LONG_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 const LONG_PROBE_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -30,21 +31,21 @@ pub(crate) struct Record {
     slot: RemoteSlot,
     flags: Arc<Flags>,
     outage: Option<Outage>,
-    /// The first failure since a service last answered. Unlike `outage`, it does not become stale.
+    /// The first failure since a service last responded. Unlike `outage`, it never becomes stale.
     first_failure: Option<Instant>,
 }
 
 #[derive(Default)]
 struct Flags {
     has_answered: AtomicBool,
-    /// Whether `Record::outage` is set.
+    /// Whether `BreakerRecord::outage` is set.
     is_failing: AtomicBool,
 }
 
 /// A set of a slot's hosts: one bit for each index.
 pub type HostSet = u32;
 
-/// The failures since a service last answered.
+/// The failures since a service last responded.
 struct Outage {
     since: Instant,
     last_failure: Instant,
@@ -52,7 +53,8 @@ struct Outage {
     is_open: bool,
     /// The hosts that passed the last probe, and have not failed since.
     reachable: HostSet,
-    /// The last failure was an immediate refusal on this machine. That costs nothing, so every call may try again.
+    /// The last failure was an immediate refusal on this machine. Such an attempt costs no time, so every call may
+    /// retry.
     is_cheap: bool,
     backoff_factor: u32,
     next_probe: Instant,
@@ -74,7 +76,8 @@ impl Outage {
         }
     }
 
-    /// A short outage that nobody has observed for long is probably over. The next failure begins another one.
+    /// Whether the breaker is still closed and no failure was seen for a long time. The outage is then probably over,
+    /// and the next failure starts a new one.
     fn is_stale(&self, now: Instant) -> bool {
         !self.is_open && now > self.last_failure + MAX_WAIT
     }
@@ -86,7 +89,7 @@ impl Outage {
     }
 }
 
-/// What a call may do.
+/// The circuit breaker's decision for one call.
 pub enum Admission {
     /// The breaker is closed.
     All,
@@ -108,7 +111,7 @@ pub(crate) fn lock() -> MutexGuard<'static, Vec<Record>> {
 }
 
 impl Breaker {
-    /// Slots share a record if they differ only in the number that programs see.
+    /// Returns the breaker of a slot. Slots share one if they differ only in their local slot ID.
     pub fn of(slot: &RemoteSlot) -> Breaker {
         let (slot, mut records) = (RemoteSlot { id: 0, ..slot.clone() }, lock());
         let index = records.iter().position(|record| record.slot == slot).unwrap_or_else(|| {
@@ -118,12 +121,12 @@ impl Breaker {
         Breaker { index, flags: Arc::clone(&records[index].flags) }
     }
 
-    /// Whether a service has ever answered this process or one of its ancestors.
+    /// Whether a service has ever responded to this process or one of its ancestors.
     pub fn has_answered(&self) -> bool {
         self.flags.has_answered.load(Ordering::Relaxed)
     }
 
-    /// Whether a host has failed, and none has answered since.
+    /// Whether a host has failed, and none has responded since.
     pub fn is_failing(&self) -> bool {
         self.flags.is_failing.load(Ordering::Relaxed)
     }
@@ -141,7 +144,7 @@ impl Breaker {
         self.with_outage(|outage| outage.is_open && outage.is_cheap).unwrap_or(false)
     }
 
-    /// How long calls still wait in the present outage. `None` if there is none, or the breaker is open.
+    /// How much longer calls wait in the current outage. `None` if there is no outage, or the breaker is open.
     pub fn time_left(&self) -> Option<Duration> {
         let now = Instant::now();
         self.with_outage(|outage| {
@@ -150,7 +153,7 @@ impl Breaker {
         })?
     }
 
-    /// A service has answered.
+    /// Records a response from a service, which closes the breaker.
     pub fn succeeded(&self) {
         if self.is_failing() || !self.has_answered() {
             self.flags.has_answered.store(true, Ordering::Relaxed);
@@ -158,7 +161,8 @@ impl Breaker {
         }
     }
 
-    /// A socket has accepted a connection. That ends an outage in which it refused them, but not one in which its service hung.
+    /// Records that a Unix socket accepted a connection. That ends an outage of refused connections, but not one in
+    /// which the service hung.
     pub fn accepted(&self) {
         if self.with_outage(|outage| outage.is_cheap) == Some(true) {
             self.close();
@@ -171,12 +175,13 @@ impl Breaker {
         self.flags.is_failing.store(false, Ordering::Relaxed);
     }
 
-    /// Whether no service has answered since a failure that is longer ago than calls wait.
+    /// Whether the services have been failing, without any response, for at least `MAX_OUTAGE_WAIT`.
     pub fn has_failed_for_long(&self) -> bool {
         lock()[self.index].first_failure.is_some_and(|since| since.elapsed() >= MAX_WAIT)
     }
 
-    /// A host has failed, after the client had waited for it from `since` on. `is_local`: it is on this machine.
+    /// Records the failure of a host that the client had waited for since `since`. `is_local`: the host is on this
+    /// machine.
     pub fn failed(&self, host: usize, since: Instant, is_local: bool) {
         let (now, record) = (Instant::now(), &mut lock()[self.index]);
         record.first_failure.get_or_insert(since);
@@ -209,8 +214,9 @@ impl Breaker {
             if outage.is_cheap {
                 return Admission::Probe(PROBE_TIMEOUT);
             }
-            // Keeps other threads from probing. It is a time and not a flag, because a forked child lacks the probing thread.
-            // If nobody has probed for long, the outage may be over, and concurrent calls must not fail for one probe.
+            // Keep other threads from probing. This is a time and not a flag, because a forked child lacks the probing
+            // thread. After a long idle period the outage may be over, so concurrent calls then all probe instead of
+            // failing.
             if now < outage.next_probe + MAX_PROBE_INTERVAL {
                 outage.next_probe = now + MAX_PROBE_INTERVAL;
             }
@@ -240,7 +246,7 @@ mod tests {
     use super::*;
     use strongroom_model::config::Address;
 
-    /// The breaker of a slot with two hosts, one of which has answered.
+    /// The breaker of a slot with two hosts, one of which has responded.
     fn breaker(name: &str) -> Breaker {
         let service = vec![Address::Unix(name.into()); 2];
         let breaker = Breaker::of(&RemoteSlot { id: 0, service, account: None, identity: None, theirs: 0 });

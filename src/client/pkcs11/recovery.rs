@@ -1,5 +1,7 @@
-//! Brings a host up to date before it gets a call: a remote session, the program's changes, its login, and its session objects.
-//! The same steps serve a first call at a host, a restart, a failover and a forked child.
+//! Session recovery: prepares a host for a call. It opens a server-side session, waits for the program's writes to
+//! replicate, resumes the login, and restores the session objects.
+//!
+//! The same steps are used for the first call to a host, and after a restart, a failover or a fork.
 
 use crate::pkcs11::connection::{Manner, Missed, host_of};
 use crate::pkcs11::function::Function;
@@ -12,35 +14,37 @@ use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::locked;
 
-/// The address of the memory of the client's own requests. It is no memory of the program.
+/// The fictitious buffer address in requests that the client generates itself. It does not refer to the program's
+/// memory.
 pub(crate) const SCRATCH: u64 = 1 << 40;
 
 pub(crate) type Attempt<T> = std::result::Result<T, Missed>;
 
-/// The program's application at one host.
+/// The program's PKCS#11 application at one host.
 #[derive(Clone, Copy)]
 pub(crate) struct Application {
     pub id: u64,
-    /// A session that stays open while the program has any. Without it, closing the last other one would end the login there.
+    /// A server-side session that stays open while the program has any session. Without it, closing the last other
+    /// session would end the login at that host.
     pub anchor: u64,
-    /// The number of the login that it has ([`crate::pkcs11::login::Login`]).
+    /// The sequence number of the application's login (see [`crate::pkcs11::login::Login`]).
     pub login: Option<u64>,
 }
 
-/// A request of the client's own, with so many bytes for output at [`SCRATCH`].
+/// Builds an internal request with an output buffer of `output_length` bytes at [`SCRATCH_ADDRESS`].
 pub(crate) fn request(function: Function, words: Vec<u64>, room: usize) -> Request<'static> {
     let memory = (room > 0).then_some(Given { address: SCRATCH, length: room, content: None });
     Request::new(function.name(), words, memory.into_iter().collect())
 }
 
-/// A request of the client's own, with this input at [`SCRATCH`].
+/// Builds an internal request with this input at [`SCRATCH_ADDRESS`].
 pub(crate) fn request_with(function: Function, words: Vec<u64>, input: &[u8]) -> Request<'_> {
     let memory = Given { address: SCRATCH, length: input.len(), content: Some(input) };
     Request::new(function.name(), words, vec![memory])
 }
 
 impl State {
-    /// `None` if the application has been replaced by a later one.
+    /// Looks up an application. Returns `None` if a newer one has replaced it.
     pub(crate) fn application(&mut self, id: u64) -> Option<&mut Application> {
         self.applications[host_of(id)].as_mut().filter(|application| application.id == id)
     }
@@ -53,14 +57,14 @@ impl State {
 }
 
 impl Slot {
-    /// Sends one request of the client's own. Returns its return value.
+    /// Sends one internal request, and returns its PKCS#11 return value.
     pub(crate) fn ask(&self, to: To, request: &Request<'_>) -> Attempt<CK_RV> {
         let mut code = CKR_OK;
         self.ask_all(to, std::slice::from_ref(request), |response| code = response.code)?;
         Ok(code)
     }
 
-    /// Sends requests of the client's own in one round trip. Returns the application that answered.
+    /// Sends several internal requests in one round trip. Returns the application that responded.
     pub(crate) fn ask_all(
         &self,
         to: To,
@@ -73,7 +77,7 @@ impl Slot {
         Ok(self.hosts.call(to, Manner::default(), (messages.written(), requests.len()), read)?.application)
     }
 
-    /// The remote session for a session's call, at a host that is up to date.
+    /// Brings a host up to date for a call in this session, and returns the server-side session.
     pub(crate) fn prepare(&self, number: u64, host: usize, needs_objects: bool) -> Attempt<RemoteSession> {
         {
             let mut state = locked(&self.state);
@@ -99,7 +103,8 @@ impl Slot {
         Ok(session.remote(host).copied())
     }
 
-    /// A session's remote session at a host, which is opened if there is none. The caller holds `recovery`.
+    /// Returns a session's server-side session at a host, and opens it if necessary. The caller must hold the
+    /// `recovery` lock.
     pub(crate) fn remote_session(&self, number: u64, host: usize) -> Attempt<RemoteSession> {
         let flags = {
             let mut state = locked(&self.state);
@@ -122,7 +127,8 @@ impl Slot {
         Ok(remote)
     }
 
-    /// Opens a session at a host, or takes a spare one. A new application also gets its anchor. The caller holds `recovery`.
+    /// Opens a server-side session at a host, or reuses a spare one. For a new application, also opens the anchor
+    /// session. The caller must hold the `recovery` lock.
     pub(crate) fn open_remote(&self, flags: CK_FLAGS, host: usize) -> Attempt<RemoteSession> {
         let known = {
             let mut state = locked(&self.state);

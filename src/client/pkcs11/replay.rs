@@ -1,5 +1,5 @@
-//! The requests that go ahead of a call so that the host has the same operations as the client: cancellations of those that have
-//! ended, and the journal entries of those that the host lacks.
+//! Replay of operations: the requests that are sent before a call so that the host has the same active operations as
+//! the client. They cancel operations that have ended, and resend the journal entries that the host lacks.
 
 use crate::pkcs11::function::{Class, Function, OperationSet, Step, VERIFY_SIGNATURE};
 use crate::pkcs11::journal::fingerprint;
@@ -22,23 +22,24 @@ pub fn cancellations(flags: CK_FLAGS) -> impl Iterator<Item = Request<'static>> 
     cancel.into_iter().chain(verify).chain(verify_signature)
 }
 
-/// The journal entries that are sent ahead of one call, and what became of them.
+/// The journal entries that are sent before one call, and the result of replaying them.
 #[derive(Default)]
 pub struct Replay {
     /// The active operations that the host must have for the call.
     pub operations: OperationSet,
-    /// Those of them without which the call has no meaningful result.
+    /// The subset of `operations` without which the call has no meaningful result.
     pub essential: OperationSet,
-    /// For each entry: its operation, and [`crate::pkcs11::journal::Entry::response`].
+    /// For each entry: its operation, and the expected response fingerprint
+    /// ([`crate::pkcs11::journal::JournalEntry::response`]).
     pub expected: Vec<(OperationSet, Option<u64>)>,
     /// The operations that could not be rebuilt.
     pub failed: OperationSet,
-    /// Why the first essential one could not.
+    /// The error of the first essential operation that could not be rebuilt.
     pub error: Option<CK_RV>,
 }
 
 impl Replay {
-    /// Checks the response to the entry with this index. `DataInvalid` if it has output where there can be none.
+    /// Checks the response to the entry with this index. Returns `DataInvalid` if it has unexpected output.
     pub fn check(&mut self, index: usize, response: &Response<'_>) -> Result<()> {
         let (operation, expected) = self.expected[index];
         if expected.is_none() && response.output().next().is_some() {
@@ -60,12 +61,13 @@ impl Replay {
         }
     }
 
-    /// The return value of a call whose operation could not be rebuilt. The response to such a call means nothing.
+    /// Returns the error code for a call whose operation could not be rebuilt. The host's response to such a call is
+    /// meaningless.
     pub fn error_for(&self, call: &Call<'_>) -> Option<CK_RV> {
         let code = self.error?;
         Some(match (call.argument_error, call.function.class()) {
             (Some(error), _) => error.code(),
-            // As in the process, the operation stays until its next step reports the error.
+            // As with an in-process token, the old operation stays active until its next call reports the error.
             (None, Class::Operation(_, Step::Init)) => CKR_OPERATION_ACTIVE,
             (None, _) => code,
         })

@@ -30,17 +30,17 @@ pub struct Trailer<'a> {
     pub reasons: Vec<(Error, &'a str)>,
 }
 
-/// The state of a session's operations. Each further set is a subset of `active`.
+/// The state of a session's operations. Every other field is a subset of `active`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct OperationStatus {
     pub active: OperationSet,
-    /// A logout ends them.
+    /// The operations that a logout ends.
     pub private: OperationSet,
-    /// A new operation of the same kind may replace them.
+    /// The operations that a new one of the same kind may replace.
     pub replaceable: OperationSet,
-    /// They wait for the PIN of a key with CKA_ALWAYS_AUTHENTICATE.
+    /// The operations that await a context-specific login, for a key with CKA_ALWAYS_AUTHENTICATE.
     pub awaiting_pin: OperationSet,
-    /// They are in the middle of a multi-part message.
+    /// The operations that are in the middle of a multi-part message.
     pub in_message: OperationSet,
 }
 
@@ -62,7 +62,7 @@ impl OperationStatus {
         OperationStatus { active, private, replaceable, awaiting_pin, in_message }
     }
 
-    /// The status of these operations alone.
+    /// Returns the status restricted to these operations.
     pub fn only(self, operations: OperationSet) -> Self {
         Self::from_sets(self.sets().map(|set| set & operations))
     }
@@ -74,7 +74,7 @@ impl OperationStatus {
 }
 
 impl<'a> Response<'a> {
-    /// `DataInvalid` for a message that is no response.
+    /// Parses a response. Returns `DataInvalid` if it is malformed.
     pub fn parse(message: &'a [u8]) -> Result<Response<'a>> {
         let mut reader = Reader(message);
         let code = reader.word()? as CK_RV;
@@ -98,12 +98,12 @@ impl<'a> Response<'a> {
         self.output().find_map(|(start, bytes)| (start == address).then_some(bytes))
     }
 
-    /// The number that the output has at this address.
+    /// The 64-bit integer in the output at this address.
     pub fn word_at(&self, address: u64) -> Option<u64> {
         Reader(self.output_at(address)?).word().ok()
     }
 
-    /// Logs the reasons for a refusal, and gives them to the call trace.
+    /// Logs the service's reasons for an error, and adds them to the call trace.
     pub fn log_reasons(&self) {
         /// Limits for what a service can write into the program's log with one response.
         const MAX_REASONS: usize = 8;
@@ -135,7 +135,7 @@ impl<'a> Trailer<'a> {
                     let error = Error::of(field.word()? as CK_RV);
                     trailer.reasons.push((error, str::from_utf8(field.0).map_err(|_| Error::DataInvalid)?));
                 }
-                // A field of a newer service.
+                // Ignore fields from newer services.
                 _ => {}
             }
         }

@@ -1,8 +1,8 @@
 //! Chooses the host for a call.
 //!
-//! * A session's operations start at the host with the fewest calls, and stay there while it answers.
-//! * Calls that create objects, search, or use a session object go to one host, the program's home. Any host can restore session
-//!   objects, but that takes a round trip.
+//! * A session's operations start at the host with the fewest in-flight calls, and stay there as long as it responds.
+//! * Calls that create objects, search, or use a session object all go to one host, the program's home host. Any host
+//!   can restore session objects, but that costs a round trip.
 
 use crate::pkcs11::function::{Class, Function};
 use crate::pkcs11::slot::{Call, Slot};
@@ -19,7 +19,8 @@ pub(crate) struct Route {
 
 impl Slot {
     pub(crate) fn route(&self, call: &Call<'_>) -> Result<Route> {
-        // A mechanism's parameter may name further keys. After a new PIN, the host seals the private objects again.
+        // A mechanism parameter may refer to further keys. After a PIN change, the host seals the private objects
+        // again.
         let mut needs_objects = call.names_session_object
             || call.function.class() == Class::Create
             || matches!(call.function, Function::C_FindObjectsInit | Function::C_SetPIN);
@@ -32,11 +33,11 @@ impl Slot {
                 session.retain_remotes(|application| self.hosts.has(application));
             }
             needs_objects |= session.operations.uses_session_objects;
-            // The objects are at the home host alone, so the operations must move there.
+            // Only the home host has the objects, so the operations must move there.
             let must_move = needs_objects && objects_are_pinned;
             bound = (session.operations.at_host() != 0 && !must_move).then_some(session.host);
         }
-        // It asks about the session's last call.
+        // This function reports on the session's last call, so it must go to the same host.
         if let (Function::C_GetSessionValidationFlags, Some(number)) = (call.function, call.session) {
             let last = locked(&self.state).session(number)?.last_host;
             bound = Some(last).filter(|host| !self.hosts.is_resting(*host));
@@ -50,7 +51,7 @@ impl Slot {
         Ok(Route { host, needs_objects })
     }
 
-    /// When the home host fails, another one takes its place for good.
+    /// Returns the home host. If that has failed, another host replaces it permanently.
     fn home(&self) -> usize {
         let before = locked(&self.state).home;
         if let Some(home) = before.filter(|home| !self.hosts.is_resting(*home)) {
@@ -58,13 +59,14 @@ impl Slot {
         }
         let next = self.hosts.preferred();
         let mut state = locked(&self.state);
-        // Another thread may have been faster.
+        // Another thread may already have chosen a new home host.
         let home = state.home.filter(|home| Some(*home) != before).unwrap_or(next);
         state.home = Some(home);
         home
     }
 
-    /// Another host for a change that these hosts refused because they are cut off from their cluster.
+    /// Returns another host for a write that the hosts in `refused` rejected because they are partitioned from their
+    /// cluster.
     pub(crate) fn detour(&self, call: &Call<'_>, refused: &[usize]) -> Option<usize> {
         let is_pinned =
             call.affects_operations || call.names_session_object && locked(&self.state).objects_are_pinned;

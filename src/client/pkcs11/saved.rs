@@ -1,5 +1,7 @@
-//! C_GetOperationState and C_SetOperationState, which pkcs11-provider calls for each signature. A saved state opens only in the
-//! application that made it. So the client keeps the journals of the latest states, and has another application save them again.
+//! C_GetOperationState and C_SetOperationState, which pkcs11-provider calls for each signature.
+//!
+//! A saved state can be restored only in the application that saved it. The client therefore keeps the journals of the
+//! most recent states, so that another application can replay them and save the state again.
 
 use crate::pkcs11::connection::host_of;
 use crate::pkcs11::function::Function;
@@ -14,12 +16,12 @@ use strongroom_base::lock::locked;
 
 const MAX_SAVED: usize = 16;
 
-/// More bytes than any saved state has.
+/// The buffer size for a saved state, in bytes. It is larger than any state.
 const STATE_ROOM: u64 = 8192;
 
 pub(crate) struct SavedState {
     bytes: Vec<u8>,
-    /// `None` for an application of the parent process.
+    /// The application that saved the state. `None` if that was in the parent process.
     application: Option<u64>,
     operations: Operations,
 }
@@ -77,7 +79,7 @@ impl Slot {
         Ok(code)
     }
 
-    /// Restores a state that the client no longer knows, at whichever host opens it.
+    /// Restores a state whose journal the client no longer has, by trying each host until one accepts it.
     fn restore_at_any_host(&self, call: &mut Call<'_>, deliver: Deliver<'_>) -> Result<CK_RV> {
         let mut others = self.hosts.services().filter_map(|service| service.present()).map(host_of);
         loop {
@@ -105,7 +107,7 @@ impl Slot {
         locked(&self.state).session(number)?.replace_operations(own);
         match returned? {
             CKR_OK => Ok((host_of(call.application), bytes)),
-            // The handle named a key when the state was saved.
+            // The key handle was valid when the state was saved.
             CKR_KEY_HANDLE_INVALID => Err(Error::KeyChanged),
             CKR_DEVICE_ERROR => Err(Error::SavedStateInvalid),
             code => Err(Error::of(code)),

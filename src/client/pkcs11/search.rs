@@ -1,4 +1,4 @@
-//! Searches. C_FindObjectsInit fetches all results, so a search survives its service.
+//! Object searches. C_FindObjectsInit fetches all results, so a search survives a restart of the service or a failover.
 
 use crate::pkcs11::connection::{Missed, host_of};
 use crate::pkcs11::function::Function;
@@ -12,7 +12,7 @@ use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::locked;
 
-/// The address for the number of results.
+/// The fictitious address at which C_FindObjects returns the number of results.
 const COUNT: u64 = 8;
 
 /// How many results come in the first round trip. Each further one fetches 16 times as many, up to `MAX_BATCH`.
@@ -52,14 +52,14 @@ impl Slot {
         Ok(CKR_OK)
     }
 
-    /// The results of a search that this call has started.
+    /// Fetches all results of the search that this call has started.
     fn fetch_all(&self, call: &Call<'_>, number: u64) -> Attempt<Vec<u64>> {
         let remote = {
             let mut state = locked(&self.state);
             let remote = state.session(number)?.remote(host_of(call.application));
             let remote =
                 remote.filter(|remote| remote.application == call.application).ok_or(Missed::Ended)?;
-            // Ending the search there costs no round trip of its own.
+            // End the server-side search with the session's next request, which saves a round trip.
             remote.stale |= CKF_FIND_OBJECTS;
             *remote
         };

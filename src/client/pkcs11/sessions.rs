@@ -1,5 +1,5 @@
-//! The program's sessions. The client owns them, so they survive a restart of the service. A host has a remote session for one
-//! from the first call that needs it (`recovery`).
+//! The program's sessions. The client owns them, so they survive a restart of the service. A server-side session is
+//! opened at a host when a call first needs it (see `recovery`).
 
 use crate::pkcs11::connection::{Missed, host_of};
 use crate::pkcs11::function::{Function, OperationSet};
@@ -12,37 +12,38 @@ use std::sync::{Arc, Mutex};
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::locked;
 
-/// How many unused remote sessions are kept for each host.
+/// The maximum number of unused server-side sessions that are kept per host.
 const MAX_SPARE: usize = 16;
 
-/// A session at a service.
+/// A server-side session.
 #[derive(Clone, Copy)]
 pub(crate) struct RemoteSession {
     pub application: u64,
     pub handle: u64,
-    /// Operations, or a search (CKF_FIND_OBJECTS), that the client has ended. They are cancelled ahead of the next one.
+    /// Operations, or a search (CKF_FIND_OBJECTS), that have ended in the client but not at the host. They are
+    /// cancelled before the session's next operation or search.
     pub stale: CK_FLAGS,
 }
 
 pub(crate) struct Session {
     /// The flags of C_OpenSession.
     pub flags: CK_FLAGS,
-    /// At most one for each host.
+    /// The server-side sessions, at most one per host.
     pub remotes: Vec<RemoteSession>,
     /// The host where its operations run.
     pub host: usize,
-    /// The host that answered its last call.
+    /// The host that responded to the session's last call.
     pub last_host: usize,
     pub operations: Operations,
-    /// The results of a search that the program has not fetched, the next one last.
+    /// The search results that the program has not fetched yet, in reverse order.
     pub found: Option<Vec<u64>>,
     /// An older service may have session objects of this session that the client does not know.
     pub has_unknown_objects: bool,
-    /// Each running call holds a reference. Calls of operations and searches also lock it, as they do in the process.
+    /// Each running call holds a reference. Operation and search calls also lock it, as with an in-process token.
     pub calls: Arc<Mutex<()>>,
 }
 
-/// What C_GetSessionInfo says of a session.
+/// The session state and flags that C_GetSessionInfo reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SessionInfo {
     pub state: CK_STATE,
@@ -82,7 +83,7 @@ impl Session {
         }
     }
 
-    /// From now on, the operations run at this host.
+    /// Moves the session's operations to this host, where they will be replayed.
     pub fn move_to(&mut self, host: usize) {
         if host != self.host {
             let left = self.operations.make_pending(!0);
@@ -112,7 +113,7 @@ impl Session {
         }
     }
 
-    /// Whether another session may take over its remote sessions, if it has no objects.
+    /// Whether another session may reuse this one's server-side sessions, provided that it has no objects.
     fn is_reusable(&self) -> bool {
         let has_stale_operations = self.remotes.iter().any(|remote| remote.stale & !CKF_FIND_OBJECTS != 0);
         let is_in_call = Arc::strong_count(&self.calls) > 1;
@@ -135,10 +136,10 @@ impl State {
 }
 
 impl Slot {
-    /// C_OpenSession. The service is asked only about the first session with these flags.
+    /// C_OpenSession. Only the first session with these flags causes a round trip.
     ///
-    /// Once a service has answered, this succeeds without one, and the next call waits for it. libp11 opens a session in each
-    /// new worker, and hangs forever if that fails.
+    /// Once a service has responded, this succeeds even during an outage, and the next call waits for the service.
+    /// libp11 opens a session in each new worker, and hangs forever if that fails.
     pub fn open_session(&self, number: u64, flags: CK_FLAGS) -> Result<()> {
         {
             let mut state = locked(&self.state);
@@ -146,7 +147,8 @@ impl Slot {
                 return state.add_session(number, flags, None);
             }
         }
-        // Held until the session is added, so that the end of the last one does not close its remote session.
+        // Held until the session is added, so that a concurrent close of the last session does not close the new
+        // server-side session.
         let _recovery = locked(&self.recovery);
         let mut failures = 0;
         let remote = loop {
@@ -170,7 +172,7 @@ impl Slot {
             let is_last = state.sessions.len() == 1;
             let has_objects = state.objects.has_of_session(number);
             let session = state.session(number)?;
-            // What is deferred in this session itself need not be sent.
+            // This session's own deferred calls need not be sent.
             session.end_operations(!session.operations.at_host());
             has_objects && !is_last
         };
@@ -244,7 +246,7 @@ impl Slot {
         Ok(SessionInfo { state, flags: flags & (CKF_SERIAL_SESSION | CKF_RW_SESSION) })
     }
 
-    /// How many sessions the program has, and how many of them may write.
+    /// Returns the number of sessions, and the number of read-write sessions.
     pub fn session_counts(&self) -> (usize, usize) {
         let state = locked(&self.state);
         let can_write = state.sessions.values().filter(|session| session.flags & CKF_RW_SESSION != 0);

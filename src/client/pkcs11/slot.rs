@@ -1,7 +1,7 @@
-//! A slot whose token is at a service: the program's state there, and the retry loop around each call.
+//! A remote slot: the program's state for a token at a service, and the retry loop around each call.
 //!
-//! Programs do not recover from the loss of a service, so they must not notice it. The client owns their sessions, login, session
-//! objects and operations, and a host has only what the client can rebuild (`recovery`).
+//! Programs do not recover from the loss of a service, so the client hides it from them. It owns their sessions, login,
+//! session objects and operations. A host has only state that the client can rebuild (see `recovery`).
 
 use crate::pkcs11::changes::Changes;
 use crate::pkcs11::connection::Missed;
@@ -25,7 +25,9 @@ use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::locked;
 use strongroom_model::config::{MOST_HOSTS, RemoteSlot};
 
-/// Locks are taken in this order: a session's `calls`, `login_change`, `recovery`, `state`.
+/// A slot whose token is at a service.
+///
+/// Lock order: a session's `calls`, `login_change`, `recovery`, `state`.
 pub struct Slot {
     pub config: RemoteSlot,
     pub(crate) room_for: RoomFor,
@@ -42,35 +44,37 @@ pub struct Slot {
 #[derive(Default)]
 pub struct State {
     pub(crate) sessions: HashMap<u64, Session>,
-    /// Remote sessions of closed sessions. The next session with the same flags takes one.
+    /// Server-side sessions left over from closed sessions. The next session with the same flags reuses one.
     pub(crate) spare: Vec<(CK_FLAGS, RemoteSession)>,
     pub(crate) applications: [Option<Application>; MOST_HOSTS],
     pub(crate) login: Option<Login>,
     /// How many logins the program has had.
     pub(crate) logins: u64,
-    /// The login ended, and the program has not logged in or out since. Without it, a key that is there looks destroyed.
+    /// The login was lost, and the program has not logged in or out since. Calls must report this, or existing keys
+    /// would appear to be destroyed.
     pub(crate) has_lost_login: bool,
     pub(crate) objects: SessionObjects,
     /// A host is of an older release, so session objects cannot be restored everywhere.
     pub(crate) objects_are_pinned: bool,
     /// The host that gets the calls with session objects (`routing`). `None` until there is such a call.
     pub(crate) home: Option<usize>,
-    /// Rises after each of the program's calls that may have changed what a key is allowed to do.
+    /// Incremented after each call that may have changed what a key is allowed to do.
     pub(crate) generation: u64,
     pub(crate) changes: Changes,
     /// The latest results of C_GetOperationState, the newest last.
     pub(crate) saved: VecDeque<Arc<SavedState>>,
-    /// Whether there was a service when the program first looked for one.
+    /// Whether a service was reachable when the program first checked for the token.
     began_with_service: Option<bool>,
 }
 
-/// Copies the output of a response to where the caller wants it.
+/// A callback that copies a response's output into the caller's buffers.
 pub type Deliver<'a> = &'a mut dyn FnMut(&Response<'_>) -> Result<()>;
 
-/// A call of a C function, and what the client knows about it.
+/// One call of a PKCS#11 function, with its routing and retry state.
 pub struct Call<'a> {
     pub(crate) function: Function,
-    /// Its first argument is filled in for each attempt: the slot's number at the service, or the remote session.
+    /// The request. Its first argument is filled in for each attempt: the remote slot ID, or the server-side session
+    /// handle.
     pub(crate) request: Request<'a>,
     /// The program's handle of the session, if the call is for one.
     pub(crate) session: Option<u64>,
@@ -83,11 +87,11 @@ pub struct Call<'a> {
     pub argument_error: Option<Error>,
     /// The host that should get the next attempt.
     pub(crate) host: Option<usize>,
-    /// The machines that may have executed it without an answer.
+    /// The machines that may have executed the call without responding.
     pub(crate) interrupted: Vec<Machine>,
-    /// The application that answered it.
+    /// The application that responded.
     pub(crate) application: u64,
-    /// A request for the same session that is sent behind it, in the same round trip.
+    /// A request for the same session that is pipelined after this call.
     pub(crate) follow_up: Option<Request<'static>>,
     pub(crate) follow_up_response: Vec<u8>,
 }
@@ -117,7 +121,7 @@ impl<'a> Call<'a> {
 
     pub(crate) fn retry(&self) -> Retry {
         match self.function.retry() {
-            // The operation that waits for this PIN is at one host.
+            // The operation that awaits this PIN exists at only one host.
             Retry::OnceElsewhere if self.affects_operations => Retry::Never,
             retry => retry,
         }
@@ -146,7 +150,7 @@ impl Slot {
         Slot { config, room_for, hosts, state, recovery, login_change, numbers: Numbers::default() }
     }
 
-    /// What a forked child has of its parent's slot: everything but the connections and what the hosts have.
+    /// Returns the slot for a forked child. It inherits everything except the connections and the server-side state.
     pub fn for_child(&self) -> Slot {
         let parent = locked(&self.state);
         let sessions = parent.sessions.iter().map(|(number, session)| (*number, session.for_child()));
@@ -184,8 +188,8 @@ impl Slot {
         is_present
     }
 
-    /// Whether programs should look for the token again: it was not there when this one began. NSS and Java look again only if
-    /// a token can be removed, and forget their keys when it was.
+    /// Whether to report the token as removable, which is so only if it was absent when the program started. NSS and
+    /// Java check again only for a removable token, but discard their keys when it is removed.
     pub fn is_removable(&self) -> bool {
         locked(&self.state).began_with_service == Some(false)
     }
@@ -198,12 +202,12 @@ impl Slot {
         self.wipe();
     }
 
-    /// Forgets the sessions and the login in this process.
+    /// Discards the sessions and the login in this process only.
     pub fn wipe(&self) {
         *locked(&self.state) = State::default();
     }
 
-    /// Makes a call of a C function, and returns its return value.
+    /// Executes a PKCS#11 call, and returns its return value.
     pub fn execute(&self, call: &mut Call<'_>, deliver: Deliver<'_>) -> Result<CK_RV> {
         let calls = match call.session {
             Some(number) => Some(Arc::clone(&locked(&self.state).session(number)?.calls)),
@@ -223,7 +227,7 @@ impl Slot {
             Function::C_FindObjectsInit => self.search(call, deliver),
             Function::C_GetOperationState => self.save_state(call, deliver),
             Function::C_SetOperationState => self.restore_state(call, deliver),
-            // The service may not have heard of them.
+            // Check locally: the service may not know about the client's sessions yet.
             Function::C_InitToken if self.session_counts().0 > 0 => {
                 Err(call.argument_error.unwrap_or(Error::SessionExists))
             }
@@ -232,7 +236,8 @@ impl Slot {
         }
     }
 
-    /// Keeps a call for its operation's next round trip, if the service is certain to accept it. Returns whether it did.
+    /// Defers a call until its operation's next round trip, if the service is certain to accept it. Returns whether it
+    /// was deferred.
     fn defer(&self, call: &Call<'_>) -> Result<bool> {
         let (Some(number), Class::Operation(_, Step::Init | Step::Absorb)) =
             (call.session, call.function.class())
@@ -251,7 +256,7 @@ impl Slot {
         Ok(true)
     }
 
-    /// Sends the deferred calls of all sessions, while the keys that they name are still as the service accepted them.
+    /// Sends the deferred calls of all sessions, before the keys that they use can change.
     pub(crate) fn send_deferred(&self) {
         let waiting: Vec<_> = {
             let state = locked(&self.state);
@@ -259,7 +264,7 @@ impl Slot {
             waiting.map(|(number, session)| (*number, Arc::clone(&session.calls))).collect()
         };
         for (number, calls) in waiting {
-            // A session that is in a call sends them itself.
+            // A session with a call in progress sends its deferred calls itself.
             let Ok(_exclusive) = calls.try_lock() else { continue };
             let cancel_nothing = request(Function::C_SessionCancel, vec![0, 0], 0);
             // After an error they stay deferred.
@@ -270,13 +275,13 @@ impl Slot {
         }
     }
 
-    /// Sends a call until a host answers, as far as [`Call::retry`] allows.
+    /// Sends a call, and retries as far as [`Call::retry`] allows until a host responds.
     pub(crate) fn call(&self, call: &mut Call<'_>, deliver: Deliver<'_>) -> Result<CK_RV> {
         let returned = self.call_with_retries(call, deliver);
         if call.function.may_invalidate_keys() && !call.affects_operations {
             locked(&self.state).generation += 1;
         }
-        // As any error, one of the client ends the operation, so that the program can start another.
+        // A client-side error ends the operation like any other error, so that the program can start a new one.
         if let (Err(_), Some(number), Class::Operation(kinds, step)) =
             (returned, call.session, call.function.class())
             && step != Step::Init
@@ -290,7 +295,7 @@ impl Slot {
         if call.function.class() == Class::Create {
             call.request.number = self.numbers.next();
         }
-        // The hosts that take no changes.
+        // The hosts that have rejected the call as write-protected.
         let mut read_only = Vec::new();
         let mut tries = Tries::new(&self.hosts);
         loop {

@@ -1,7 +1,8 @@
-//! Tells a service that works for long from one that hangs, because it was stopped or its host has no time for it.
+//! Health checks, which distinguish a busy service from one that hangs because it was stopped or its host is
+//! overloaded.
 //!
-//! A call may take minutes, such as one that makes an RSA key of 8192 bits. It keeps only its own connection waiting. So when
-//! nothing came for a while, the client asks the service over another one.
+//! A call may take minutes, for example to generate an 8192-bit RSA key, but it blocks only its own connection. So when
+//! no data has arrived for a while, the client probes the service over a separate connection.
 
 use crate::transport::polling::{Attempt, next_finished};
 use crate::transport::resolver;
@@ -14,26 +15,27 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// The first byte of a connection that asks for a sign of life, or who is connected. Clients of p11-kit send the number of their
-/// protocol, which is small.
+/// The first byte of a connection that requests a health check or the list of connected clients. p11-kit clients send
+/// their protocol version instead, which is small.
 pub const STATUS: u8 = 0xff;
 
-/// How long nothing may come in a call before the service is asked.
+/// How long a call on a Unix socket may receive nothing before the service gets a health check.
 const SILENCE: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 10 });
-/// A host may be silent for so long before it is asked for a sign of life. It may die without closing its connections.
+/// How long a call to a remote host may receive nothing before a health check. It is short because a host can die
+/// without closing its connections.
 const SILENCE_OF_HOST: Duration = Duration::from_millis(400);
-/// How long a service has for the answer.
+/// The default timeout of a health check.
 pub const ANSWER: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 20 });
-/// How long a connection waits for its greeting: as long as systemd lets a service start.
+/// The handshake timeout on a Unix socket. It equals the time that systemd allows a service to start.
 pub const START: Duration = Duration::from_secs(90);
 
-/// How long a host has to answer a health probe while another one could take over. One packet may be lost.
+/// The timeout of a health check while failover to another host is possible. It allows for one lost packet.
 pub(crate) const FAILOVER_TIMEOUT: Duration = Duration::from_millis(1200);
 /// The timeout of a health probe that only checks whether a host or address is available again.
 pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// Probes all of these addresses at once, and returns those that answer, the fastest first. Each has `timeout` to connect, and
-/// the same again to answer. Closing the connection is an answer, too.
+/// Probes all of these addresses in parallel, and returns those that respond, the fastest first. Each has `timeout` to
+/// connect, and the same again to respond. Closing the connection counts as a response.
 pub(crate) fn probe(addresses: &[SocketAddr], timeout: Duration) -> Vec<SocketAddr> {
     let start = |address: &SocketAddr| Attempt::start(*address, timeout).ok();
     let (mut attempts, mut answered) = (addresses.iter().filter_map(start).collect(), Vec::new());
@@ -48,7 +50,8 @@ pub(crate) fn probe(addresses: &[SocketAddr], timeout: Duration) -> Vec<SocketAd
     answered
 }
 
-/// Whether the service at a Unix socket leaves a health probe unanswered. Its connections report any other failure.
+/// Whether a health check of the service at a Unix socket times out. Other failures are detected by the connections
+/// themselves.
 pub(crate) fn socket_hangs(path: &Path, timeout: Duration) -> bool {
     let deadline = Instant::now() + timeout;
     let asked = open(path, timeout).map(Stream::plain).and_then(|mut stream| {
@@ -59,22 +62,22 @@ pub(crate) fn socket_hangs(path: &Path, timeout: Duration) -> bool {
     asked.is_err_and(|error| named(error).kind() == ErrorKind::TimedOut)
 }
 
-/// The error of a connection for people: the system's words for a wait that was too long do not say what happened.
+/// Turns the `WouldBlock` of an expired socket timeout, whose message is misleading, into a readable `TimedOut` error.
 pub fn named(error: Error) -> Error {
     let hangs = error.kind() == ErrorKind::WouldBlock;
     if hangs { Error::new(ErrorKind::TimedOut, "it does not answer") } else { error }
 }
 
-/// The service at the other end of a connection.
+/// Checks the health of the service at the other end of a connection.
 pub(crate) struct Watch {
     place: Place,
-    /// How long it has for a sign of life.
+    /// The timeout of a health check.
     pub answer: Duration,
 }
 
 enum Place {
     Socket(PathBuf),
-    /// `HOST:PORT`, and the one of its addresses that the connection goes to.
+    /// `HOST:PORT`, and the resolved address that the connection uses.
     Host(String, SocketAddr),
 }
 
@@ -95,7 +98,7 @@ impl Watch {
         }
     }
 
-    /// How long nothing may move before the service is asked.
+    /// How long the connection may be idle during a call before a health check is due.
     pub fn silence(&self) -> Duration {
         match self.place {
             Place::Socket(_) => SILENCE,
@@ -103,7 +106,7 @@ impl Watch {
         }
     }
 
-    /// `TimedOut` if the service answers no health probe in its time, or by the deadline.
+    /// Runs a health check. Returns `TimedOut` if the service does not respond within the timeout, or by the deadline.
     pub fn ask(&self, deadline: Option<Instant>) -> Result<()> {
         let left = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
         let timeout = left.map_or(self.answer, |left| left.min(self.answer));
@@ -116,8 +119,8 @@ impl Watch {
     }
 }
 
-/// Whether this address of a host answers within the timeout. It gets only [`FAILOVER_TIMEOUT`] if another address of the same
-/// name answers. That must be checked, because both may belong to the same stalled machine.
+/// Whether this address of a host responds within the timeout. It gets only [`FAILOVER_TIMEOUT`] if another address of
+/// the same name responds. That must be checked, because both may belong to the same stalled machine.
 fn is_worth_waiting_for(host: &str, address: SocketAddr, mut timeout: Duration) -> bool {
     // Twice, because a packet may be lost.
     let answers = |timeout: Duration| (0..2).any(|_| !probe(&[address], timeout / 2).is_empty());
@@ -127,7 +130,7 @@ fn is_worth_waiting_for(host: &str, address: SocketAddr, mut timeout: Duration) 
         if answers(FAILOVER_TIMEOUT) {
             return true;
         }
-        // Ask it once more with the others, in case the machine has just resumed.
+        // Probe it once more together with the others, in case the machine has just resumed.
         let answered = probe(&[&others[..], &[address]].concat(), PROBE_TIMEOUT);
         if answered.contains(&address) {
             return true;
@@ -151,7 +154,7 @@ mod tests {
     use super::*;
     use std::os::unix::net::UnixListener;
 
-    /// What a client reads whose call takes longer than it waits in silence, while others are answered or not.
+    /// Reads the response to a call that outlasts the idle interval. `is_alive`: the service responds to health checks.
     fn read(is_alive: bool) -> Result<usize> {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("socket");

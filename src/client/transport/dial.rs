@@ -1,4 +1,4 @@
-//! Connects to a slot's service, and makes sure that it is the right one before a PIN goes there.
+//! Connects to a slot's service, and authenticates the service before any PIN is sent to it.
 
 use crate::transport::alive::{self, Watch};
 use crate::transport::identity::Identity;
@@ -12,29 +12,30 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 use strongroom_model::config::{Address, RemoteSlot};
 
-/// How long a client waits for a service.
+/// The client's timeouts for one service.
 #[derive(Clone, Copy, Debug)]
 pub struct Times {
     pub connect: Duration,
-    /// For the connect, the handshake and the greeting together.
+    /// The total time for connecting, the TLS handshake and the protocol handshake.
     pub greeting: Duration,
-    /// For a sign of life.
+    /// The timeout of a health check.
     pub answer: Duration,
 }
 
 impl Times {
-    /// For a host, while another one could take its place. One packet may be lost.
+    /// The timeouts for a host while failover to another one is possible. They allow for one lost packet.
     pub const ONE_OF_SEVERAL: Times = Times {
         connect: Duration::from_millis(1500),
         greeting: Duration::from_secs(20),
         answer: alive::FAILOVER_TIMEOUT,
     };
 
-    /// For a host, while the others have failed. They may be back by now.
+    /// The timeouts for a host when all others have failed. They stay fairly short, because the others may have
+    /// recovered.
     #[cfg(unix)]
     pub const LAST: Times = Times { answer: Duration::from_secs(5), ..Times::ONE_OF_SEVERAL };
 
-    /// For a slot's only host.
+    /// The timeouts for a slot's only host.
     #[cfg(unix)]
     pub const ONLY: Times = Times { connect: Duration::from_secs(5), answer: alive::ANSWER, ..Times::LAST };
 
@@ -60,14 +61,15 @@ pub enum Target {
 
 pub struct Dialer {
     pub slot: RemoteSlot,
-    /// The one host that a machine believes before it is enrolled.
+    /// The pinned key of the only host that is trusted during enrolment.
     enrolls_at: Option<PublicKey>,
 }
 
 impl Dialer {
     pub fn new(slot: RemoteSlot) -> Dialer {
         let dialer = Dialer { slot, enrolls_at: None };
-        // Now the process may still have the right to read it. An error shows when a connection is needed.
+        // Read the key now, before the process may drop its privileges. Any error is reported when a connection is
+        // needed.
         let _ = dialer.identity();
         dialer
     }
@@ -80,15 +82,16 @@ impl Dialer {
         Identity::latest(self.slot.identity.as_deref().ok_or(ErrorKind::InvalidInput)?)
     }
 
-    /// Why this program can reach no host at all: it cannot read its key. `None` if it can, or needs none.
+    /// Returns an error message if the program cannot read its client key, and so cannot reach any host. Returns `None`
+    /// if it can, or needs no key.
     #[cfg(unix)]
     pub fn key_problem(&self) -> Option<String> {
         let error = self.slot.identity.as_ref().and_then(|_| self.identity().err())?;
         Some(format!("this program cannot read the client's key for slot {}: {error}", self.slot.id))
     }
 
-    /// A connection over which no call was sent. Its time is limited until the caller has greeted the service, and calls
-    /// [`greeted`]. The kind of the error is `Other` if a socket's account is not the configured one.
+    /// Opens a connection. A deadline applies to it until the caller has completed the protocol handshake and calls
+    /// [`finish_handshake`]. The error kind is `Other` if a socket's service does not run under the configured account.
     pub fn dial(&self, address: &Address, target: Target, times: Times) -> io::Result<Stream> {
         match (address, target) {
             (Address::Unix(path), _) => self.socket(path, times),
@@ -97,8 +100,8 @@ impl Dialer {
         }
     }
 
-    /// Dials, and lets `greet` finish the connection. A host that is full, or does not know this client yet, refuses only then.
-    /// So the other addresses of its name are tried too.
+    /// Connects, and runs the protocol handshake with `handshake`. A host that is at capacity, or does not know this
+    /// client yet, refuses only at that stage, so the host name's other addresses are then tried too.
     pub fn dial_and_greet<T, E>(
         &self,
         address: &Address,
@@ -121,7 +124,7 @@ impl Dialer {
         }
     }
 
-    /// Tries the cached addresses of a name. If they fail and no other host can serve, looks for new ones.
+    /// Connects to a host name's cached addresses. If they fail and failover is not possible, resolves the name again.
     fn host(&self, host: &str, need: Need, times: Times) -> io::Result<Stream> {
         let mut addresses = resolver::addresses(host, need)?;
         // The address of a host that has moved is often silent. Do not spend the whole timeout on it before the lookup.
@@ -195,7 +198,7 @@ impl Dialer {
     }
 }
 
-/// From now on, the connection is for calls of any length.
+/// Removes the handshake deadline, so that calls may take any time as long as the service passes health checks.
 pub fn greeted(stream: &mut Stream, address: &Address) -> io::Result<()> {
     if let Address::Unix(path) = address {
         stream.watch(Watch::of_socket(path))?;
