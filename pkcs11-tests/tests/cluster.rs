@@ -1,6 +1,6 @@
-//! Three hosts of a cluster with three members of etcd, used through the module and the `strongroom` command. Each
-//! host is a slot of one configuration, with its own token file, agent and connections to etcd. The tests share one cluster
-//! (`cluster/shared.rs`), so each uses names of its own, and leaves all hosts connected.
+//! Replication tests on a cluster of three hosts and three etcd members, through the module and the `strongroom`
+//! command. Each host is a slot of one configuration, with its own token file, agent and etcd connections. The tests
+//! share one cluster (`cluster/shared.rs`), so each must use unique names and leave all hosts connected.
 
 #[path = "cluster/hosts.rs"]
 #[allow(dead_code, reason = "shared by several tests")]
@@ -39,7 +39,7 @@ fn keys_made_on_one_host_are_used_on_another() {
     let key = soon("the key is on B", || hosts.find(there, "made-on-a").first().copied());
     println!("made in {made:?}, found on another host {:?} after the call began", begun.elapsed());
     assert_eq!(hosts.sign(there, key), CKR_OK);
-    // Another user gets a share of the key on A, and uses it on B.
+    // The key is shared with another user on A, who then uses it on B.
     hosts.strongroom(A, &["user", "create", "bob", "--role", "CU"], "bob-9876");
     hosts.strongroom(A, &["key", "share", "made-on-a", "--with", "bob"], "");
     let bob = soon("bob can log in on B", || hosts.log_in(B, b"bob:bob-9876").ok());
@@ -84,7 +84,7 @@ fn objects_of_every_class_are_the_same_on_all_hosts() {
     }
 }
 
-/// A and B encrypt with the same key, and never make the same nonce.
+/// A and B encrypt with the same key, and never generate the same nonce.
 #[test]
 fn no_two_hosts_make_the_same_nonce() {
     let hosts = &*hosts();
@@ -142,7 +142,7 @@ fn what_is_destroyed_stays_destroyed() {
     assert_eq!(hosts.destroy(user, mine), CKR_OK);
     let there = hosts.user(B);
     soon("B has it no more", || hosts.find(there, "doomed").is_empty().then_some(()));
-    // C is cut off and does not know that the key was destroyed: it uses the key, and even changes it.
+    // C is partitioned and has not seen the deletion, so it can still use and even modify the key.
     let away = hosts.user(C);
     assert_eq!(hosts.sign(away, key), CKR_OK);
     for round in 0..3 {
@@ -166,10 +166,11 @@ fn a_host_that_is_cut_off_goes_on() {
     let key = hosts.find(user, "before")[0];
     [B, C].iter().for_each(|host| hosts.cut(*host));
     assert_eq!(hosts.sign(user, key), CKR_OK, "signing needs nobody");
-    // With durability `quorum`, the call is refused and nothing is done. With `local`, it works, and is merged later.
+    // With durability `quorum`, the call is rejected and has no effect. With `local`, it succeeds and is replicated
+    // later.
     assert_eq!(hosts.try_pair(user, "refused").err(), Some(CKR_TOKEN_WRITE_PROTECTED));
     assert!(hosts.find(user, "refused").is_empty());
-    // A call may ask for local durability, by its session or by an option.
+    // A caller can request local durability, with a session flag or a command-line option.
     let (mut local, flags) = (0, RW | CKF_STRONGROOM_LOCAL);
     let opened = call!(hosts.module, C_OpenSession, B as CK_SLOT_ID, flags, null_mut(), None, &mut local);
     assert_eq!(opened, CKR_OK);
@@ -178,8 +179,8 @@ fn a_host_that_is_cut_off_goes_on() {
     hosts.failing(B, &["user", "create", "dora"]);
     hosts.strongroom(B, &["user", "create", "dora", "--durability", "local"], "dora-9876");
     let alone = hosts.user(C);
-    // This login may be counted in the user's record on C, if an earlier login on another host had not arrived when C
-    // was cut off.
+    // This login may add a pending change to the user's record on C, if an earlier login on another host had not
+    // replicated before the partition.
     let pending = || hosts.status(C)["pending"].as_u64().expect("a number");
     let counted = pending();
     hosts.pair(alone, "made-alone");
@@ -200,8 +201,8 @@ fn a_host_that_is_cut_off_goes_on() {
 }
 
 /// Threat model, "Etcd and other hosts": runs etcd, or has its disks or a host's certificate
-/// Values in etcd are altered, replayed, misplaced, deleted and invented. Each is refused, and members that have the
-/// right one write it again.
+/// Values in etcd are altered, replayed, moved, deleted and forged. Each is rejected, and members that have the correct
+/// value write it again.
 #[test]
 fn the_operator_of_etcd_can_only_delay() {
     let hosts = &*hosts();
@@ -225,7 +226,7 @@ fn the_operator_of_etcd_can_only_delay() {
     assert!(said.contains("refused: altered"), "{said}");
     let right = || (hosts.etcd.get(&one) != altered).then_some(());
     soon("the right one is back", right);
-    // A value from another place, an older one of the same place, none at all, and junk.
+    // Next: another record's value, an older value of the same record, a deletion, and junk.
     hosts.etcd.put(&one, &newer);
     soon("the right one is back", || (hosts.etcd.get(&one) != newer).then_some(()));
     hosts.etcd.put(&other, &old);
@@ -248,7 +249,7 @@ fn the_operator_of_etcd_can_only_delay() {
         }
     }
     hosts.all_the_same();
-    // No member wrote these records, so no member overwrites them: the operator who made them up has to delete them.
+    // No member wrote these records, so none overwrites them. The operator who forged them has to delete them.
     invented.iter().for_each(|(name, _)| drop(hosts.etcd.control(&["del", name])));
 }
 
@@ -279,8 +280,8 @@ fn members_of_etcd_and_agents_may_die() {
     hosts.all_the_same();
 }
 
-/// All hosts make, rename, use and destroy the same few keys at once, while one after the other is cut off. Afterwards
-/// the confirmed keys are there, the destroyed ones are not, and all hosts hold the same.
+/// All hosts generate, modify, use and destroy keys concurrently, while each in turn is partitioned. Afterwards all
+/// acknowledged keys exist, destroyed keys do not, and the hosts have converged.
 #[test]
 fn what_was_confirmed_is_not_lost_when_all_hosts_work_at_once() {
     let hosts = &*hosts();
@@ -310,7 +311,7 @@ fn what_was_confirmed_is_not_lost_when_all_hosts_work_at_once() {
             }
         }
     };
-    /// Ends the threads even if a check fails: the scope waits for them.
+    /// Stops the threads even if an assertion fails, because the scope waits for them.
     struct Stop<'a>(&'a AtomicBool);
     impl Drop for Stop<'_> {
         fn drop(&mut self) {

@@ -1,6 +1,6 @@
-//! Backups and clones of a cluster, with three hosts and etcd. What is merged reaches all hosts. What was destroyed
-//! stays destroyed, unless an officer names it. Clones use another etcd, and get keys and users from the cluster.
-//! The tests share one cluster (`cluster/shared.rs`), so each uses names of its own.
+//! Tests of backups and clones of a three-host cluster. A merged backup replicates to all hosts. Destroyed records stay
+//! destroyed unless an officer restores them by name. Clones use another etcd, and receive keys and users from the
+//! cluster. The tests share one cluster (`cluster/shared.rs`), so each must use unique names.
 
 #[path = "cluster/hosts.rs"]
 #[allow(dead_code, reason = "shared by several tests")]
@@ -115,7 +115,7 @@ fn a_stale_backup_brings_nothing_back() {
     }
 }
 
-/// C is cut off and makes keys. Then C is lost, and only its backup has them.
+/// C generates keys while partitioned. If C is then lost, only its backup has them.
 #[test]
 fn what_a_lost_host_had_is_merged() {
     let hosts = &*hosts();
@@ -160,8 +160,8 @@ fn an_officer_brings_back_by_name() {
     hosts.all_the_same();
 }
 
-/// Another region: a host with three slots. Slot 0 uses an etcd of its own, if there is one. Slot 1 uses the first etcd with
-/// another prefix, and slot 2 with the prefix of the first cluster.
+/// A host in another region, with three slots. Slot 0 uses a separate etcd, if there is one. Slot 1 uses the first
+/// cluster's etcd with another prefix, and slot 2 uses it with the same prefix.
 struct Far {
     etcd: Option<(Etcd, Wires)>,
     folder: tempfile::TempDir,
@@ -241,7 +241,7 @@ fn a_clone_at_another_etcd_has_all_keys_and_gets_later_ones_by_name() {
     keys_and_users_are_taken_there(hosts, &far);
 }
 
-/// The clone asks like a host that joins, but becomes no member. Returns its agent.
+/// Creates a clone, which requests approval like a joining host but does not become a member. Returns its agent.
 fn clone(hosts: &Hosts, far: &Far) -> Agent {
     hosts.pair(hosts.user(A), "of-a");
     hosts.pair(hosts.user(C), "of-c");
@@ -264,7 +264,7 @@ fn clone(hosts: &Hosts, far: &Far) -> Agent {
     let told: Vec<String> = lines.map(|line| line.expect("line")).collect();
     assert!(clone.wait().expect("strongroom").success(), "{told:?}");
     assert!(!far.folder.path().join("far-0/token.clone-draft").exists());
-    // The clone has everything, and both clusters have members of their own.
+    // The clone has all keys, and the two clusters have separate members.
     far.signs(0, "of-a");
     far.signs(0, "of-c");
     let agent = far.agent(0);
@@ -320,7 +320,7 @@ fn keys_and_users_are_taken_there(hosts: &Hosts, far: &Far) {
     let shared = command(&far.config, 0, &["key", "list", "--user", "carol", "--json"], "carol-9876");
     let mut shared = shared;
     assert!(said(&mut shared).contains("later"));
-    // A key that was destroyed there stays destroyed.
+    // A key that was destroyed in the clone stays destroyed.
     said(&mut far.command(0, &["key", "delete", "later", "--yes"]));
     refused(&mut owner("later"), &["destroyed there"]);
     let logs = [
@@ -351,7 +351,8 @@ fn a_clone_of_a_backup_never_takes_the_place_of_the_cluster() {
     far.signs(1, "backed-up");
     let listed = said(&mut far.command(1, &["cluster", "list", "--json"]));
     assert_eq!(json(&listed)["data"]["members"].as_array().map(Vec::len), Some(1), "{listed}");
-    // The restored token is in no cluster. It cannot found one in the place of the first cluster, only elsewhere.
+    // The restored token is not in a cluster. It cannot create one under the first cluster's etcd prefix, only
+    // elsewhere.
     said(&mut far.command(2, &["backup", "restore", file, "--new-cluster"]));
     refused(&mut far.command(2, &["cluster", "init"]), &["There is a cluster of this token", "prefix"]);
     assert!(said(&mut far.command(2, &["verify"])).contains(" 0 faults"));

@@ -1,6 +1,6 @@
-//! Faults in a cluster. Hosts, agents and members of etcd are killed, cut off, full, slow, restored from old copies,
-//! wrongly configured or hostile. After each fault, all hosts hold the same bytes, confirmed changes are there, and
-//! destroyed records are not.
+//! Fault injection tests for a cluster. Hosts, agents and etcd members are killed, partitioned, out of disk space,
+//! slow, rolled back, misconfigured or malicious. After each fault the hosts must converge, with all acknowledged
+//! changes present and no destroyed record resurrected.
 
 #[path = "cluster_faults/among_writers.rs"]
 mod among_writers;
@@ -30,8 +30,8 @@ use std::time::Instant;
 /// A fault's name, and the function that causes it.
 type Fault = (&'static str, fn(&mut Hosts));
 
-/// One cluster goes through all faults, so each one meets what the earlier ones left behind. The variable FAULT
-/// selects the faults whose names contain it; `|` separates several.
+/// Runs all faults on one cluster, so each starts from the state that the earlier ones left. The environment variable
+/// `FAULT` selects the faults whose names contain it; `|` separates alternatives.
 #[test]
 fn a_cluster_survives() {
     let begun = Instant::now();
@@ -39,7 +39,7 @@ fn a_cluster_survives() {
     println!("a cluster of three: {:?}", begun.elapsed());
     let user = hosts.user(A);
     hosts.pair(user, "constant");
-    // The first fault cuts a host off, which has the key by then.
+    // The first fault disconnects a host, which must have the key by then.
     hosts.all_the_same();
     let faults: [Fault; 20] = [
         ("bad input", refused::bad_input),

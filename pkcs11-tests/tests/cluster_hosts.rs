@@ -1,4 +1,5 @@
-//! Programs on other machines and the hosts of a cluster: each host has a file of its own, which may be behind the others.
+//! Tests of remote clients that use the hosts of a cluster, where each host has its own token file and may lag behind
+//! the others.
 
 #[allow(dead_code)]
 #[path = "cluster/hosts.rs"]
@@ -18,7 +19,7 @@ struct Cluster {
 }
 
 impl Cluster {
-    /// A and B, whose changes wait for etcd.
+    /// Creates a cluster of A and B, both with durability `quorum`.
     fn of_two() -> Cluster {
         let mut cluster = Cluster { services: Vec::new(), hosts: Hosts::founded(&[]) };
         cluster.serve(A);
@@ -36,7 +37,7 @@ impl Cluster {
         self.serve(host);
     }
 
-    /// A client that all hosts have heard of.
+    /// Enrols a client, and waits until that has replicated to all hosts.
     fn enroll(&self, name: &str) -> PathBuf {
         let client = enroll(&self.services.iter().collect::<Vec<_>>(), name, &[]);
         let lists = |host: &Host| answer(&host.config, &["serve", "clients"]);
@@ -46,7 +47,7 @@ impl Cluster {
         client
     }
 
-    /// A program that is logged in, its session, and the host that it prefers.
+    /// Returns a logged-in application, its session, and the index of its preferred host.
     fn program(&self, client: &Path) -> (Module, CK_SESSION_HANDLE, usize) {
         let logins = |host: &Host| host.connections().iter().filter(|row| row["users"] != "").count();
         let before: Vec<usize> = self.services.iter().map(logins).collect();
@@ -85,7 +86,7 @@ fn find(module: &Module, session: CK_SESSION_HANDLE, label: &str) -> Vec<CK_OBJE
 fn what_one_session_does_the_next_call_sees_at_whichever_host() {
     let mut cluster = Cluster::of_two();
     let (module, session, home) = cluster.program(&cluster.enroll("web1"));
-    // The other host hears of everything late.
+    // Delay replication to the other host.
     cluster.hosts.wires[1 - home].slow(Duration::from_millis(100));
     let everywhere = |key, expected: &[CK_RV]| {
         std::thread::scope(|scope| {
@@ -101,7 +102,8 @@ fn what_one_session_does_the_next_call_sees_at_whichever_host() {
         let key = pair(&module, session, "brief").expect("a pair");
         everywhere(key, &[CKR_OK]);
         if round == 2 {
-            // The user gets new keys, which the other host must have before it takes the new ticket.
+            // Changing the PIN gives the user new keys, which the other host needs before it accepts the new login
+            // ticket.
             module.set_pin(session, PIN, b"their-own-1").expect("C_SetPIN");
             everywhere(key, &[CKR_OK]);
         }
@@ -134,7 +136,7 @@ fn a_key_whose_answer_was_lost_is_found_and_none_is_made_twice() {
     assert_eq!((find(&module, session, "answer lost"), sign(&module, session, key)), (vec![key], CKR_OK));
     cluster.services[home].restart(&[]);
 
-    // A host that hangs may make the key later, so the other one must not.
+    // A frozen host may still generate the key later, so the call must not fail over to the other one.
     let (module, session, home) = cluster.program(&client);
     cluster.services[home].service().hang();
     assert_eq!(pair(&module, session, "unheard"), Err(CKR_PENDING));
@@ -189,7 +191,7 @@ fn clients_learn_of_new_and_removed_hosts_and_hosts_of_revoked_clients() {
     answer(&cluster.services[if home == A { B } else { A }].config, &["serve", "revoke", "web2"]);
     soon("its connection ends", || cluster.services[home].connections().is_empty().then_some(()));
 
-    // Host B was taken over, and does not hear of its removal. The client's login outlives the new epoch.
+    // Host B is compromised, and does not receive its removal. The client's login survives the new epoch.
     let (module, session, _) = cluster.program(&client);
     let key = pair(&module, session, "site").expect("a pair");
     cluster.hosts.all_the_same();

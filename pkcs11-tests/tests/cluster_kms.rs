@@ -1,4 +1,4 @@
-//! AWS KMS and a cluster: each host answers for the same key stores, and says how the hosts do.
+//! Tests AWS KMS against a cluster: every host serves the same key stores, and reports the cluster's health.
 
 #[allow(dead_code)]
 #[path = "cluster/hosts.rs"]
@@ -10,7 +10,7 @@ use pkcs11_tests::kms::{Certificates, Proxy, Store, bytes, soon};
 
 const REGION: &str = "eu-central-1";
 
-/// The status that a host gives itself, and how many hosts it lists.
+/// Returns a host's own health status, and the number of hosts that it lists.
 fn health(proxy: &Proxy, store: &Store) -> (String, usize) {
     let answer = proxy.connect().ask(&store.health()).fine();
     let hosts = answer["ekmFleetDetails"].as_array().expect("hosts").clone();

@@ -1,6 +1,7 @@
-//! Which process synchronises a host: an agent, which has precedence, a thread of a program that loaded the module, or
-//! the caller of one write. Programs are processes of their own on host B. They fork, are killed, and end in every way.
-//! The tests share one cluster (`cluster/shared.rs`), so each uses names of its own.
+//! Tests which process replicates for a host: an agent (which has precedence), a background thread in an application
+//! that loaded the module, or the caller of a single write. The applications are separate processes on host B, which
+//! fork, are killed, and exit in various ways. The tests share one cluster (`cluster/shared.rs`), so each must use
+//! unique names.
 
 #[allow(dead_code)]
 #[path = "cluster/hosts.rs"]
@@ -31,7 +32,7 @@ fn without_agent() -> shared::Shared {
     hosts
 }
 
-/// Whatever programs left when they were cut off or killed, an agent brings all hosts in step.
+/// Starts B's agent, and checks that the hosts converge whatever state partitioned or killed applications left behind.
 fn nothing_is_lost(hosts: &mut Hosts) {
     hosts.start_agent(B);
     hosts.all_the_same();
@@ -54,7 +55,7 @@ fn memory(process: u32) -> u64 {
     line.split_whitespace().nth(1).expect("KiB").parse::<u64>().expect("a number") / 1024
 }
 
-/// Makes a key in the program. Returns how long that took.
+/// Generates a key pair in the application. Returns how long that took.
 fn made(role: &mut Role, label: &str) -> Duration {
     let answer = role.ask(&format!("pair {label}"));
     let (code, micros) = answer.split_once(':').expect("code and time");
@@ -62,7 +63,7 @@ fn made(role: &mut Role, label: &str) -> Duration {
     Duration::from_micros(micros.parse().expect("a number"))
 }
 
-/// Waits until this process synchronises B. Returns how long that took.
+/// Waits until this process is the one that replicates for B. Returns how long that took.
 fn kept_by(hosts: &Hosts, process: u32) -> Duration {
     let since = Instant::now();
     soon("it keeps B in step", || {
@@ -101,7 +102,7 @@ fn without_a_thread_the_caller_sends_its_change() {
     let user = hosts.user(A);
     soon("all are on A", || hosts.find(user, "alone-forbidden-6").first().copied());
     assert_eq!(hosts.find(user, "alone-allowed-6").len(), 1);
-    // Many programs at once: one after the other connects, and sends what waits for the others, too.
+    // With many concurrent applications, they connect one at a time, and each also sends the others' pending changes.
     let mut roles: Vec<_> = (0..6).map(|_| program(&never, "allowed")).collect();
     let begun = Instant::now();
     roles.iter_mut().enumerate().for_each(|(n, role)| role.begin(&format!("pair crowd-{n}")));
@@ -120,7 +121,7 @@ fn without_a_thread_the_caller_sends_its_change() {
     role.end();
 }
 
-/// Tested in programs that leave SIGPIPE at its default, which would end them.
+/// The applications keep the default SIGPIPE action, so a SIGPIPE would kill them.
 #[test]
 fn a_caller_survives_a_broken_line() {
     let hosts = &mut *without_agent();
@@ -140,10 +141,10 @@ fn a_caller_survives_a_broken_line() {
     nothing_is_lost(hosts);
 }
 
-/// The connection to etcd, the runtime's own descriptors and the lock file are among those that a daemon closes. It
-/// cannot reach etcd by itself afterwards, but its files stay intact, and an agent synchronises for it.
+/// A daemon that closes all descriptors also closes the etcd connection, the runtime's descriptors and the lock file.
+/// It can no longer reach etcd itself, but its own files stay intact, and an agent replicates for it.
 ///
-/// This program has no background thread. A connected one races with the program: see docs/token-files.md.
+/// This application has no background thread. A connected one would race with the application: see docs/token-files.md.
 #[test]
 fn a_program_that_reuses_all_descriptors_keeps_its_files() {
     let hosts = &mut *without_agent();
@@ -189,17 +190,19 @@ fn the_next_program_takes_over_from_one_that_is_killed() {
         first = std::mem::replace(&mut second, program(&config, "allowed"));
     }
     println!("killed, and the next one is connected after {taken:?}");
-    // A write between the death of one synchronising process and the start of the next does not fail.
+    // A write succeeds even between the death of one replicating process and the takeover by the next.
     first.kill();
     println!("the first write after a kill: {:?}", made(&mut second, "in-the-gap"));
-    // The process dies before it has sent a change. The waiting program sends it, by its thread or by itself.
+    // The replicating process dies before it has sent a change. The waiting application then sends it, from its
+    // background thread or in the call itself.
     let first = orphaned(hosts, second, program(&config, "allowed"), "by-its-thread");
     let alone = program(&hosts.alone(B, PATIENT_AND_ALONE), "allowed");
     orphaned(hosts, first, alone, "by-itself").end();
     nothing_is_lost(hosts);
 }
 
-/// `waits` makes a key while the process that synchronises B is stopped. Then that process is killed.
+/// `writer` generates a key while `replicator`, the process that replicates for B, is frozen. Then `replicator` is
+/// killed.
 fn orphaned(hosts: &Hosts, keeps: Role, mut waits: Role, label: &str) -> Role {
     kept_by(hosts, keeps.process());
     send(keeps.process(), libc::SIGSTOP);
@@ -247,21 +250,22 @@ fn a_child_keeps_no_connection_and_no_lock_of_its_parent() {
     let ours = |link: &&String| link.contains("inotify") || link.contains(".sync");
     assert_eq!(inherited.iter().find(ours), None);
     made(&mut parent, "after-a-fork");
-    // The parent's thread adopts keys from A while children are forked, and each child uses what it inherited.
+    // The parent's background thread receives keys from A while children are forked, and each child uses the inherited
+    // module.
     let user = hosts.user(A);
     parent.begin("forks 60");
     (0..20).for_each(|n| hosts.pair(user, &format!("while-b-forks-{n}")));
     println!("60 forks, of a program whose thread takes 20 pairs: {} us", parent.answer());
     soon("all have come", || (parent.ask("find while-b-forks-19") == "1").then_some(()));
     assert_eq!(lines(parent.process(), ports), 1, "the parent's goes on");
-    // The child lives on, and holds no lock of its parent's.
+    // The child outlives its parent, and holds none of the parent's locks.
     let other = program(&config, "allowed");
     parent.kill();
     let taken = kept_by(hosts, other.process());
     println!("killed, with a child that lives on, and the next one is connected after {taken:?}");
     end(child);
     other.end();
-    // A child that calls C_Initialize has a thread of its own.
+    // A child that calls C_Initialize starts its own background thread.
     let mut parent = program(&config, "allowed");
     kept_by(hosts, parent.process());
     let child: u32 = parent.ask("fork own").parse().expect("a process");
@@ -320,8 +324,8 @@ fn a_program_starts_and_ends_without_waiting_for_etcd() {
     let config = hosts.alone(B, "");
     hosts.wires[B].cut();
     let mut role = Role::start(&config, "role_program");
-    // A call that waits for etcd is never so fast. One that does not wait may be slow on a busy machine, so it is
-    // tried again.
+    // A call that waits for etcd could never meet these limits. One that does not wait may still be slow on a busy
+    // machine, so retry.
     let took =
         |answer: String| -> u64 { answer.strip_prefix("0:").expect("CKR_OK").parse().expect("a number") };
     soon("C_Initialize and C_Finalize are fast without etcd", || {
@@ -361,7 +365,7 @@ fn a_program_with_a_thread_ends_cleanly_in_every_way() {
     }
 }
 
-/// A program that uses the module, and does what the test asks for.
+/// The application subprocess, which uses the module as the test requests.
 struct Program {
     own: OwnFiles,
     module: Option<Module>,
@@ -432,7 +436,7 @@ impl Program {
         }
     }
 
-    /// Makes key pairs in this many threads at once. Returns the time that passed, and the processor time.
+    /// Generates key pairs in `threads` threads concurrently. Returns the elapsed time and the CPU time.
     fn storm(&self, threads: usize) -> String {
         let (begun, used) = (Instant::now(), processor());
         std::thread::scope(|scope| {
@@ -449,7 +453,7 @@ impl Program {
 
     /// Forks a child that lives until it is killed.
     fn fork(&mut self, what: &str) -> String {
-        // SAFETY: the child only calls the module, as hosts do, and sleeps.
+        // SAFETY: the child only calls the module, as real applications do, and sleeps.
         match unsafe { libc::fork() } {
             0 => {
                 if what == "own" {
@@ -469,11 +473,12 @@ impl Program {
         }
     }
 
-    /// Forks children that look for a key and end; an alarm kills a child that is stuck. Returns microseconds.
+    /// Forks children that each search for a key and exit; an alarm kills a stuck child. Returns the elapsed
+    /// microseconds.
     fn forks(&self, times: usize) -> String {
         let begun = Instant::now();
         for _ in 0..times {
-            // SAFETY: as above; the child ends without the test program's own end.
+            // SAFETY: the child only calls the module, and exits without running the test binary's exit handlers.
             match unsafe { libc::fork() } {
                 0 => unsafe {
                     libc::alarm(20);
@@ -483,7 +488,7 @@ impl Program {
                 },
                 child => {
                     let mut status = 0;
-                    // SAFETY: a child of ours, and room for its status.
+                    // SAFETY: `child` is our own child, and `status` is writable.
                     assert_eq!(unsafe { libc::waitpid(child, &mut status, 0) }, child);
                     assert_eq!(status, 0, "a child's own words, or its alarm");
                 }
@@ -502,10 +507,10 @@ impl Program {
     }
 }
 
-/// Processor time of this process so far.
+/// Returns the CPU time that this process has used.
 fn processor() -> Duration {
     let mut now = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: room for the answer.
+    // SAFETY: `now` is a writable `timespec`.
     unsafe { libc::clock_gettime(libc::CLOCK_PROCESS_CPUTIME_ID, &mut now) };
     Duration::new(now.tv_sec as u64, now.tv_nsec as u32)
 }

@@ -1,6 +1,6 @@
-//! A host is removed from a cluster of three. Its keys open nothing that is written later, what it writes is refused,
-//! and it works on alone. The others encrypt everything anew. So does a member that was away for two epochs, a
-//! deletion and a compaction of etcd.
+//! Tests removing a host from a cluster of three. Its keys decrypt nothing that is written later, its writes are
+//! rejected, and it keeps serving its existing keys. The other hosts re-encrypt everything, including a member that was
+//! offline for two epochs, a deletion and an etcd compaction.
 
 #[path = "cluster/hosts.rs"]
 #[allow(dead_code, reason = "shared by several tests")]
@@ -11,13 +11,13 @@ use hosts::{A, B, C, Hosts, soon};
 use pkcs11_tests::keys::{bytes, no, number, yes};
 use serde_json::Value;
 
-/// The values below a key in etcd, as somebody might have kept them.
+/// Captures all keys and values under an etcd prefix, as an attacker might.
 fn kept(hosts: &Hosts, below: &str) -> Vec<(String, Vec<u8>)> {
     let keys = hosts.etcd.keys(below);
     keys.into_iter().map(|key| (key.clone(), hosts.etcd.get(&key))).collect()
 }
 
-/// Waits until a host has closed every epoch before this one, according to its own log.
+/// Waits until a host's audit log shows that all epochs before this one have ended.
 fn closed(hosts: &Hosts, host: usize, before: u64) {
     let ended = format!("\"{}\"", before - 1);
     soon("the earlier epochs are closed", || {
@@ -63,7 +63,7 @@ fn removed(hosts: &mut Hosts) {
     assert!(refused.contains("No member is called nobody"), "{refused}");
     let refused = hosts.failing(B, &["cluster", "remove", "b"]);
     assert!(refused.contains("another member"), "{refused}");
-    // The host that leaves has set the schedule, with a recovery key of its own.
+    // The host to be removed has set the backup schedule, with its own recovery key.
     let file = hosts.folder().join("recovery").display().to_string();
     let made = hosts.strongroom(B, &["backup", "recovery-key", "generate", "--out", &file], "");
     let key = made.split_whitespace().find(|word| word.starts_with("strongroom-recovery-")).expect("a key");
@@ -76,7 +76,7 @@ fn removed(hosts: &mut Hosts) {
     assert_eq!(said["data"]["epoch"], 2);
     assert_eq!(said["data"]["members"], serde_json::json!(["a", "c"]), "who gets the new secrets");
     assert_eq!(said["data"]["backup_recipients"], serde_json::json!([key]), "and who gets them in backups");
-    // kill -9 while everything is encrypted anew, several times.
+    // Kill the agent several times during re-encryption.
     for _ in 0..3 {
         hosts.kill_agent(A);
         hosts.start_agent(A);
@@ -115,7 +115,7 @@ fn what_the_removed_host_kept_is_refused(hosts: &Hosts, everything: &[(String, V
         *if value[..16] == everything[0].1[..16] { &mut own } else { &mut others } += 1;
     }
     assert!(own > 0 && others > 0);
-    // It puts some of them back, also its own membership, and writes rubbish in the place of the epoch's key.
+    // It replays some of them, including its own member record, and overwrites the epoch key with garbage.
     let mut attacked: Vec<(String, Vec<u8>)> =
         everything.iter().filter(|(key, _)| key.contains("/r/")).step_by(12).cloned().collect();
     let member = everything.iter().filter(|(key, _)| key.contains("/m/"));
@@ -151,7 +151,7 @@ fn more_happens_meanwhile(hosts: &Hosts) {
     });
 }
 
-/// C was away during the deletion and the compaction, and catches up.
+/// C was offline during the deletion and the compaction, and catches up.
 fn one_who_was_away_follows(hosts: &mut Hosts) {
     let away = hosts.user(C);
     hosts.pair(away, "made-away");

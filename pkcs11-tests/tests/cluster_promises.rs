@@ -1,7 +1,7 @@
-//! Tests whether what owners do to their keys holds on all hosts of a cluster, also if two of them are cut off from each
-//! other meanwhile. `promises.rs` has the same for one token and its clone, and says how to use this test.
+//! Model-based test that owners' changes to their keys take effect on all hosts of a cluster, including across a
+//! partition. `promises.rs` does the same for one token and its clone, and explains how to use this test.
 //!
-//! It also checks that a lock ends the logins of idle programs on other hosts.
+//! It also checks that locking a user ends the logins of idle applications on other hosts.
 
 #[path = "cluster/hosts.rs"]
 #[allow(dead_code)]
@@ -19,14 +19,14 @@ use pkcs11_tests::promises::user;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
-/// A role: a user.
+/// Subprocess entry point for a user.
 #[test]
 #[ignore = "a role of the test below"]
 fn role_user() {
     user::play();
 }
 
-/// A role: a program that stays idle.
+/// Subprocess entry point for an idle application.
 #[test]
 #[ignore = "a role of the test below"]
 fn role_program() {
@@ -35,11 +35,11 @@ fn role_program() {
 
 const DAY: Duration = Duration::from_secs(86_400);
 
-/// No sequence takes longer.
+/// An upper bound on the duration of one sequence.
 const ONE_SEQUENCE: Duration = Duration::from_secs(90);
 
-/// Two hosts of a cluster of three, as slots 0 and 1. The second one has durability `local`, so its users go on when it is
-/// cut off.
+/// Two hosts of a three-host cluster, as slots 0 and 1. The second has durability `local`, so its users can keep
+/// writing during a partition.
 struct Pair {
     hosts: Hosts,
     first_day: SystemTime,
@@ -56,7 +56,7 @@ impl Pair {
         pair
     }
 
-    /// A host's configuration as this slot, from another folder.
+    /// Returns a host's configuration as this slot, with absolute paths so that it works from another directory.
     fn configuration(&self, slot: usize, host: usize) -> String {
         let text =
             std::fs::read_to_string(self.hosts.alone(host, "background = false")).expect("configuration");
@@ -86,7 +86,7 @@ impl Site for Pair {
             }
         }
         self.settle(Relation::Connected);
-        // No sequence passes midnight.
+        // Make sure that the sequence does not cross midnight.
         let since_midnight = || {
             SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).expect("a time").as_secs()
                 % DAY.as_secs()
@@ -155,8 +155,8 @@ impl Site for Pair {
     }
 }
 
-/// A program on the second host is idle while the first host locks its user and lifts the lock. A host that is cut off
-/// meanwhile never sees the user locked.
+/// An application on the second host is idle while the first host locks and then unlocks its user. If partitioned
+/// meanwhile, the second host never sees the locked state.
 fn a_lock_ends_idle_logins_on_other_hosts(pair: &mut Pair) {
     let config = pair.begin();
     let mut idle = Program::start(&config, "role_program");

@@ -1,7 +1,7 @@
-//! Commands that change the members of a cluster are interrupted and repeated. Meanwhile etcd's users change, and some
-//! members do not know one of the hosts. The same command again finishes the work, and all members hold the same.
+//! Tests that commands which change cluster membership can be interrupted and rerun: the rerun finishes the work, and
+//! the hosts converge. Also covers changes to etcd's users, and a host that some members do not know.
 //!
-//! etcd gives signed login tokens (JWT) here: each change of its users makes all of them invalid.
+//! Here etcd issues signed login tokens (JWT), which every change to its users invalidates.
 
 #[path = "cluster_repeats/cut_off.rs"]
 mod cut_off;
@@ -32,7 +32,7 @@ fn a_cluster_stays_one() {
     hosts.all_the_same();
 }
 
-/// A lets B join while A's agent is stopped. Each approval gives the same code.
+/// A approves B's join request while A's agent is frozen. Repeated approvals return the same code.
 fn approved_while_the_agent_sleeps(hosts: &mut Hosts) {
     hosts.signal_agent(A, libc::SIGSTOP);
     let asking = Asking::new(hosts, hosts.command(B, &["cluster", "join", "--name", "b"]));
@@ -59,8 +59,8 @@ fn member(hosts: &Hosts, name: &str) -> String {
     row["peer"].as_str().expect("an id").to_owned()
 }
 
-/// A repeated approval could once leave this state: etcd has only the member record that B wrote itself, and C never
-/// got another.
+/// Regression test for a state that a repeated approval could leave: etcd has only the member record that B wrote
+/// itself, and C never received another.
 fn not_known_to_all(hosts: &mut Hosts) {
     let record = format!("{}m/{}", hosts.prefix(), member(hosts, "b"));
     for host in [A, B] {
@@ -90,7 +90,7 @@ fn not_known_to_all(hosts: &mut Hosts) {
     assert!(hosts.find(hosts.user(C), "refused").is_empty());
 }
 
-/// No host is cut off when etcd's users change, and no change stays unsent.
+/// Changing etcd's users must not disconnect a host or leave a change unsent.
 fn etcds_users_change(hosts: &mut Hosts) {
     let user = hosts.user(A);
     hosts.etcd.control(&["user", "add", "somebody:else"]);

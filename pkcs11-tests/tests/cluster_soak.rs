@@ -1,6 +1,6 @@
-//! A storm on a cluster: programs on three hosts make, change, use and destroy keys while hosts, agents and members of
-//! etcd are cut off, held, slowed, frozen and killed at random. `ci/soak` runs it for minutes. SOAK_SECONDS sets how
-//! long it lasts, SOAK_SEED which storm it is.
+//! Cluster stress test: applications on three hosts generate, modify, use and destroy keys, while hosts, agents and
+//! etcd members are partitioned, slowed, frozen and killed at random. `ci/soak` runs it for minutes. `SOAK_SECONDS`
+//! sets the duration, and `SOAK_SEED` the random seed.
 
 #[path = "cluster/hosts.rs"]
 #[allow(dead_code)]
@@ -15,14 +15,14 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-/// The keys whose making or destruction was confirmed to the programs.
+/// The keys whose creation or destruction was acknowledged to the applications.
 #[derive(Default)]
 struct Told {
     made: Mutex<Vec<String>>,
     destroyed: Mutex<Vec<String>>,
 }
 
-/// A program on a host. Most of its keys stay and some are destroyed; three keys are used and changed by all programs.
+/// The workload of one host. It keeps most of its keys and destroys some. All hosts use and modify three shared keys.
 fn work(programs: &Programs, host: usize, user: CK_SESSION_HANDLE, told: &Told, stop: &AtomicBool) {
     for round in 0.. {
         if stop.load(Ordering::Relaxed) {
@@ -43,7 +43,8 @@ fn work(programs: &Programs, host: usize, user: CK_SESSION_HANDLE, told: &Told, 
     }
 }
 
-/// Causes one fault, waits for a while, and ends it. Only the caller may start or stop agents and members of etcd.
+/// Injects one random fault, waits for a while, and repairs it. Only the caller may start or stop agents and etcd
+/// members.
 fn fault(hosts: &mut Hosts, dice: &mut Chance) {
     let (host, member) = (dice.below(3), dice.below(3));
     let a_while = Duration::from_millis(100 + dice.below(1500) as u64);

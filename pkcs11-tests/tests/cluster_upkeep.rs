@@ -1,5 +1,5 @@
-//! What etcd's operator has to do, and what the hosts say when nobody does it. `ci/test` runs this with this Debian's etcd, and
-//! with the newest one.
+//! Tests the etcd maintenance that an operator must do, and the hosts' warnings when it is neglected. `ci/test` runs
+//! this with Debian's etcd, and with the newest release.
 
 #[path = "cluster/hosts.rs"]
 #[allow(dead_code, reason = "shared by several tests")]
@@ -9,7 +9,7 @@ use cryptoki_sys::CKR_OK;
 use hosts::{A, Asking, B, C, Hosts, soon};
 use serde_json::Value;
 
-/// As many statuses as a host publishes in a day.
+/// The number of status updates that a host publishes in a day.
 const DAY: u32 = 17_280;
 const UNCOMPACTED: &str = "nobody compacts etcd's history";
 
@@ -58,7 +58,7 @@ fn joins_while_a_member_of_etcd_stops(hosts: &mut Hosts) {
     hosts.start_agent(B);
 }
 
-/// What a monitor gets on A: the exit code and the line, which is there once.
+/// Runs `cluster status --check` on A. Returns the exit code and the single line of output.
 fn check(hosts: &Hosts) -> (i32, String) {
     let output = hosts.try_strongroom(A, &["cluster", "status", "--check"], "");
     assert_eq!(String::from_utf8_lossy(&output.stderr), "");
@@ -67,7 +67,7 @@ fn check(hosts: &Hosts) -> (i32, String) {
     (output.status.code().expect("an exit code"), said)
 }
 
-/// `strongroom doctor` on host A warns of etcd.
+/// Returns whether `strongroom doctor` on host A warns about etcd.
 fn doctor_warns(hosts: &Hosts) -> bool {
     let said = hosts.try_strongroom(A, &["doctor", "--quick", "--json"], "").stdout;
     let said: Value = serde_json::from_slice(&said).expect("JSON");
@@ -76,7 +76,7 @@ fn doctor_warns(hosts: &Hosts) -> bool {
     findings.iter().any(|one| one["check"] == "slot 0: etcd" && one["state"] == "look")
 }
 
-/// A day passes in which nobody compacts, and a key is destroyed.
+/// Simulates a day without compaction, and destroys a key.
 fn a_history_that_grows(hosts: &mut Hosts) {
     let user = hosts.user(A);
     hosts.pair(user, "doomed");
@@ -100,7 +100,7 @@ fn a_history_that_grows(hosts: &mut Hosts) {
     } else {
         soon("the agent compacts", || (!hosts.etcd.has_past(&place, alive)).then_some(()));
     }
-    // What docs/cluster.md says to be rid of it at once.
+    // Follow the steps in docs/cluster.md to purge the destroyed key from etcd's history immediately.
     let said = hosts.strongroom(A, &["cluster", "status"], "");
     let revision = said.split_once("etcd: revision ").and_then(|(_, rest)| rest.split(',').next());
     hosts.etcd.control(&["compaction", revision.expect("a revision")]);

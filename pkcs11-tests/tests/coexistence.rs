@@ -1,5 +1,6 @@
-//! The module is loaded twice, beside another token's library, beside the program's own OpenSSL and SQLite, and at the
-//! end of the process. Each scenario is a C program in a process of its own.
+//! Tests that the module coexists with other code in a process: loaded twice, next to another PKCS#11 module, next to
+//! the application's own OpenSSL and SQLite, and during process exit. Each scenario is a C program that runs as a
+//! separate process.
 
 use pkcs11_tests::{c_program, cheap_config, module_path, softhsm2};
 use std::ffi::OsStr;
@@ -86,7 +87,7 @@ fn nothing_is_imported_but_the_c_library() {
     assert!(text.lines().count() > 50 && foreign.is_empty(), "{foreign:?}");
 }
 
-/// Ends a process in this way, with open sessions and a user who is logged in.
+/// Runs an exit scenario of `exits.c`, with open sessions and a logged-in user.
 fn exits(scenario: &str) {
     let (folder, config) = cheap_config();
     let program = c_program("exits", folder.path());

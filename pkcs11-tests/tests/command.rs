@@ -1,5 +1,5 @@
-//! The `strongroom` command beside a program that has the module loaded: both use the same keys, and users are deleted
-//! while they work.
+//! Tests the `strongroom` command alongside an application that has the module loaded: both use the same keys, and
+//! users are deleted while logged in.
 
 mod vault;
 
@@ -27,7 +27,7 @@ fn strongroom(fixture: &Fixture, arguments: &[&str], input: &[u8]) -> Output {
         .stderr(Stdio::piped())
         .spawn()
         .expect("strongroom");
-    // One that fails early reads nothing.
+    // Ignore the error: a command that fails early does not read its input.
     let _ = child.stdin.take().expect("input").write_all(input);
     child.wait_with_output().expect("strongroom")
 }
@@ -38,7 +38,7 @@ fn said(fixture: &Fixture, arguments: &[&str], input: &[u8]) -> String {
     String::from_utf8(ran.stdout).expect("text").trim_end().to_owned()
 }
 
-/// A key pair and an AES key that the user keeps in the token.
+/// Generates an RSA key pair, an EC key pair and an AES key as token objects.
 fn make_keys(fixture: &Fixture) {
     let (module, session) = (&fixture.module, fixture.open());
     let named = |label: &str| [yes(CKA_TOKEN), bytes(CKA_LABEL, label.as_bytes())];
@@ -135,7 +135,7 @@ fn data_from_before_a_rotation_opens() {
             assert!(said.contains(&format!("\"version\":\"{key}.v{number}\"")), "{said}");
         }
         assert!(!decrypt(key, &present).1.contains("version"));
-        // Whoever names one version means that one.
+        // Naming a specific version disables the fallback to other versions.
         assert!(!decrypt(&format!("{key}.v2"), &versions[0]).0);
     }
 }
@@ -178,7 +178,7 @@ fn a_unit_does_not_hide_the_home_that_has_the_token() {
     }
 }
 
-/// systemd separates paths by spaces, and replaces what follows a percent sign.
+/// systemd splits paths at spaces, and expands specifiers that start with a percent sign.
 #[test]
 fn a_unit_names_folders_as_systemd_reads_them() {
     let vault = Vault::new();
@@ -219,7 +219,7 @@ fn state(fixture: &Fixture, session: CK_SESSION_HANDLE) -> CK_STATE {
     info.state
 }
 
-/// The user works in another process: logging in as them would log out the user of the other tests.
+/// The user runs in another process, because logging in here would log out the other tests' user.
 #[test]
 fn a_deleted_user_is_out_of_a_running_program() {
     let fixture = fixture();
@@ -246,7 +246,7 @@ fn a_deleted_user_is_out_of_a_running_program() {
     assert!(program.wait().expect("alice").success(), "see above");
 }
 
-/// Not a test by itself: the program in which alice works.
+/// Subprocess entry point, not a test: the application that runs as alice.
 #[test]
 #[ignore = "started by a_deleted_user_is_out_of_a_running_program"]
 fn works_as_alice() {
@@ -300,7 +300,7 @@ fn the_history_holds_commands_and_no_data() {
     assert_eq!(state(fixture, fixture.session), CKS_RW_USER_FUNCTIONS, "logged out over there only");
 }
 
-/// Who encrypts into a file on a full disk, and then deletes the original, must hear of it.
+/// A failed write must be reported, or a user could encrypt to a full disk and then delete the original.
 #[test]
 fn what_nobody_takes_is_no_success_and_no_crash() {
     let vault = Vault::new();
@@ -353,7 +353,7 @@ fn programs_get_the_name_of_the_tokens_code() {
     assert_eq!(answer["pkcs11_error"], "CKR_PIN_INCORRECT", "{answer}");
 }
 
-/// Each wait costs some milliseconds on a real disk, in every command and every short program.
+/// Each fsync costs some milliseconds on a real disk, in every command and every short-lived application.
 #[test]
 fn a_process_that_logs_in_once_waits_for_the_disk_six_times_at_most() {
     let (vault, tools) = (Vault::new(), tempfile::tempdir().expect("temporary folder"));

@@ -1,12 +1,13 @@
-//! Everything that a host's file holds for the other members, byte for byte. Another process reads it: opening and
-//! closing the file in this one would release the module's locks on it.
+//! Dumps the replicated contents of a host's token file, for byte-for-byte comparison between hosts. A subprocess reads
+//! the file, because opening and closing it in this process would release the module's POSIX locks.
 
 use super::{Hosts, LIMIT, each};
 use rusqlite::Connection;
 use std::process::Command;
 use std::time::Instant;
 
-/// The columns of what must be the same on all hosts; positions, outboxes, logs and seals are each host's own.
+/// Queries for the columns that must be identical on all hosts. Replication positions, outboxes, logs and seals are
+/// local to each host.
 const QUERIES: [&str; 3] = [
     "SELECT 'record ' || hex(id) || ' kind ' || kind || ' version ' || version || ' epoch ' || epoch || ' by ' || hex(author)
      || ' of ' || hex(owner) || ' flags ' || flags || ' element ' || hex(element) || ' body ' || hex(body)
@@ -15,7 +16,7 @@ const QUERIES: [&str; 3] = [
     "SELECT 'term ' || hex(term) || ' of ' || hex(object) FROM terms ORDER BY object, term",
 ];
 
-/// A role: prints the contents of the file that the variable FILE names.
+/// Subprocess entry point: prints the contents of the file named by the environment variable `FILE`.
 #[test]
 #[ignore = "a role of the cluster's tests"]
 fn role_contents() {
@@ -48,11 +49,11 @@ impl Hosts {
         text.lines().filter(known).map(str::to_owned).collect()
     }
 
-    /// All hosts hold the same bytes, and etcd holds each of these records.
+    /// Asserts that these hosts hold identical records, and that etcd has each of them.
     pub fn the_same_bytes(&self, members: &[usize]) {
         let mine = self.same_files(members);
-        // Asks etcd only once: each question starts a process and checks a password, and a storm leaves thousands of
-        // records.
+        // Query etcd only once: each query starts a process and checks a password, and a stress test leaves thousands
+        // of records.
         let prefix = self.prefix();
         let there: std::collections::BTreeSet<String> = self.etcd.keys(&prefix).into_iter().collect();
         let ids = mine.iter().filter_map(|line| line.strip_prefix("record ")?.split_once(" kind "));
@@ -64,8 +65,8 @@ impl Hosts {
         }
     }
 
-    /// The contents that the files of all these hosts have in common. Waits until they agree: the state that a host
-    /// reports is older than its last change.
+    /// Waits until the files of these hosts have identical contents, and returns them. The wait is needed because a
+    /// host's reported status can lag behind its last change.
     fn same_files(&self, members: &[usize]) -> Vec<String> {
         let since = Instant::now();
         loop {

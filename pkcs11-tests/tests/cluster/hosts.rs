@@ -1,4 +1,4 @@
-//! Three hosts: slots of one configuration, each with an agent.
+//! A test cluster of three hosts. Each is a slot of one configuration, and has its own agent.
 
 mod contents;
 mod programs;
@@ -18,13 +18,13 @@ use std::time::{Duration, Instant};
 
 pub const A: usize = 0;
 pub const B: usize = 1;
-/// With durability `local`.
+/// The host with durability `local`.
 pub const C: usize = 2;
 
-/// Longer than anything here may take on a loaded machine.
+/// The timeout for every wait, long enough for a heavily loaded machine.
 pub const LIMIT: Duration = Duration::from_secs(30);
 
-/// Repeats `look` until it finds something, and returns that.
+/// Polls until `poll` returns a value. Panics after `WAIT_TIMEOUT`.
 pub fn soon<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     let since = Instant::now();
     loop {
@@ -36,7 +36,7 @@ pub fn soon<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     }
 }
 
-/// Asks several hosts at once.
+/// Calls `f` for each of these hosts in parallel.
 pub fn each<T: Send>(hosts: &[usize], ask: impl Fn(usize) -> T + Sync) -> Vec<T> {
     let ask = &ask;
     std::thread::scope(|scope| {
@@ -53,14 +53,14 @@ pub struct Hosts {
     pub wires: Vec<Wires>,
     /// Environment variables for the agent and the commands of each host.
     pub environments: [Vec<(String, String)>; 3],
-    /// The requests by which B and C joined, as etcd had them: fingerprint and bytes.
+    /// The join requests of B and C as stored in etcd: fingerprint and bytes.
     pub requests: Vec<(String, Vec<u8>)>,
     agents: Vec<Option<Child>>,
-    /// One session for each slot, whoever is logged in there.
+    /// One session for each slot, reused across logins.
     sessions: Mutex<[CK_SESSION_HANDLE; 3]>,
 }
 
-/// The configuration of a host as a slot. `more`: further lines of [slot.cluster].
+/// Returns the `[[slot]]` configuration of a host. `more` holds extra lines for `[slot.cluster]`.
 fn slot(host: usize, id: usize, wires: &Wires, more: &str) -> String {
     let endpoints: Vec<String> =
         wires.ports.iter().map(|port| format!("\"https://127.0.0.1:{port}\"")).collect();
@@ -73,18 +73,18 @@ fn slot(host: usize, id: usize, wires: &Wires, more: &str) -> String {
     )
 }
 
-/// The configuration of all hosts for one process, which synchronises none of them.
+/// Returns a configuration with all hosts, with background replication disabled.
 fn configuration(wires: &[Wires]) -> String {
     wires.iter().enumerate().map(|(host, wires)| slot(host, host, wires, "background = false")).collect()
 }
 
 impl Hosts {
-    /// A founds the cluster, and B and C join it. The user exists, and every host has an agent.
+    /// Creates a cluster on A, which B and C then join. The default user exists, and every host runs an agent.
     pub fn new() -> Hosts {
         Hosts::with(&[])
     }
 
-    /// Three hosts in a cluster, as [`Hosts::new`] makes them, with further options for the members of etcd.
+    /// Like [`Hosts::new`], with extra options for the etcd members.
     pub fn with(options: &[&str]) -> Hosts {
         let mut hosts = Hosts::founded(options);
         for (host, name) in [(B, "b"), (C, "c")] {
@@ -95,7 +95,8 @@ impl Hosts {
         hosts
     }
 
-    /// Only A, with the user and its agent. The others have yet to join; initialise the module after that.
+    /// Creates a cluster of only A, with the default user and an agent. The caller joins the other hosts, and then
+    /// initialises the module.
     pub fn founded(options: &[&str]) -> Hosts {
         let folder = tempfile::tempdir().expect("temporary folder");
         let etcd = Etcd::start_with(folder.path(), options);
@@ -122,12 +123,12 @@ impl Hosts {
         self.folder.path()
     }
 
-    /// A host's token.
+    /// Returns the path of a host's token file.
     pub fn file(&self, host: usize) -> PathBuf {
         self.folder().join(format!("host-{host}/token.db"))
     }
 
-    /// Calls C_Finalize, works on the files, and calls C_Initialize again.
+    /// Calls C_Finalize, runs `f` while the token files are closed, and calls C_Initialize again.
     pub fn without_module(&self, work: impl FnOnce()) {
         assert_eq!(call!(self.module, C_Finalize, null_mut()), CKR_OK);
         *self.sessions.lock().expect("sessions") = [0; 3];
@@ -143,7 +144,8 @@ impl Hosts {
         command
     }
 
-    /// Runs the command on a host. `password` is for STRONGROOM_PASSWORD; if it is empty, the user's password is.
+    /// Runs a command that must succeed on a host. `password` sets `STRONGROOM_PASSWORD`; if empty, the default user's
+    /// password is used.
     pub fn strongroom(&self, host: usize, words: &[&str], password: &str) -> String {
         let output = self.try_strongroom(host, words, password);
         assert!(output.status.success(), "{words:?}: {}", String::from_utf8_lossy(&output.stderr));
@@ -172,7 +174,7 @@ impl Hosts {
         assert!(joined, "{said}");
     }
 
-    /// The code that an officer on A gets for a fingerprint.
+    /// Approves a join request as an officer on A. Returns the approval code.
     pub fn approve(&self, fingerprint: &str) -> Option<String> {
         code_in(&self.try_strongroom(A, &["cluster", "approve", fingerprint, "--json"], ""))
     }
@@ -185,7 +187,7 @@ impl Hosts {
     /// Starts the agent, without waiting until it is connected.
     pub fn begin_agent(&mut self, host: usize) {
         let log = std::fs::OpenOptions::new().create(true).append(true).open(self.log_of(host)).expect("log");
-        // The state that a killed agent left.
+        // Remove the status file that a killed agent left behind.
         let _ = std::fs::remove_file(self.file(host).with_extension("sync"));
         let agent = self.command(host, &["agent"]).stderr(log).spawn().expect("agent");
         self.agents[host] = Some(agent);
@@ -213,7 +215,7 @@ impl Hosts {
         soon("the agent is connected", || (self.keeper(host)?["connected"] == true).then_some(()));
     }
 
-    /// Waits until the agent knows that it is cut off, and returns the reason.
+    /// Waits until the agent reports that it is disconnected, and returns the reason.
     pub fn cut_off(&self, host: usize) -> String {
         soon("the agent knows", || {
             let said = self.keeper(host)?;
@@ -222,7 +224,7 @@ impl Hosts {
         })
     }
 
-    /// A configuration with this host alone, as slot 0, for other processes on the host.
+    /// Writes a configuration with only this host, as slot 0, for other processes on the host. Returns its path.
     pub fn alone(&self, host: usize, more: &str) -> PathBuf {
         let name: String = more.chars().filter(char::is_ascii_alphanumeric).collect();
         let path = self.folder.path().join(format!("host-{host}-{name}.toml"));
@@ -230,7 +232,8 @@ impl Hosts {
         path
     }
 
-    /// The state that the process which synchronises a host has reported. `None` if there was none, or it was killed.
+    /// Returns the status reported by the process that replicates for a host. `None` if there was no such process, or
+    /// it was killed.
     pub fn keeper(&self, host: usize) -> Option<Value> {
         serde_json::from_slice(&std::fs::read(self.file(host).with_extension("sync")).ok()?).ok()
     }
@@ -244,7 +247,7 @@ impl Hosts {
     /// Sends SIGSTOP or SIGCONT to a host's agent.
     pub fn signal_agent(&self, host: usize, signal: i32) {
         let agent = self.agents[host].as_ref().expect("an agent");
-        // SAFETY: a signal to a child of ours that was not waited for.
+        // SAFETY: the target is our own child, which has not been reaped.
         assert_eq!(unsafe { libc::kill(agent.id() as i32, signal) }, 0);
     }
 
@@ -255,7 +258,7 @@ impl Hosts {
         }
     }
 
-    /// Waits for an agent that ends by itself, and returns its log.
+    /// Waits for an agent to exit with an error, and returns its log.
     pub fn ended(&mut self, host: usize) -> String {
         let mut agent = self.agents[host].take().expect("an agent");
         let status = soon("the agent ends", || agent.try_wait().expect("agent"));
@@ -268,13 +271,13 @@ impl Hosts {
     pub fn stop_agent(&mut self, host: usize) -> Duration {
         let mut agent = self.agents[host].take().expect("an agent");
         let begun = Instant::now();
-        // SAFETY: a signal to a child of ours that was not waited for.
+        // SAFETY: the target is our own child, which has not been reaped.
         assert_eq!(unsafe { libc::kill(agent.id() as i32, libc::SIGTERM) }, 0);
         assert!(agent.wait().expect("agent").success());
         begun.elapsed()
     }
 
-    /// Cuts a host off, and waits until its agent knows.
+    /// Partitions a host from etcd, and waits until its agent notices.
     pub fn cut(&self, host: usize) {
         self.wires[host].cut();
         soon("the agent knows", || self.status(host)["last_error"].as_str()?.contains("etcd").then_some(()));
@@ -293,12 +296,12 @@ impl Hosts {
         rows.into_iter().find(|row| row["here"] == true).expect("this host")
     }
 
-    /// Waits until all hosts have the same digest, and checks that every file is sound.
+    /// Waits until all hosts have the same digest, and verifies every token file.
     pub fn all_the_same(&self) {
         self.same(&[A, B, C]);
     }
 
-    /// Waits until these members have the same digest, and checks that their files are sound.
+    /// Waits until these members have the same digest, and verifies their token files.
     pub fn same(&self, members: &[usize]) {
         soon("all hold the same", || {
             let said = self.strongroom(members[0], &["cluster", "status", "--json"], "");
@@ -319,12 +322,12 @@ impl Hosts {
         format!("{}/", record.split_once("/m/").expect("a member").0)
     }
 
-    /// A session on a host, with the user.
+    /// Logs the default user in on a host, and returns the session.
     pub fn user(&self, host: usize) -> CK_SESSION_HANDLE {
         self.log_in(host, PIN).expect("the user")
     }
 
-    /// A session on a host with this person, who replaces whoever was logged in there.
+    /// Logs in on a host with this PIN, replacing any existing login. Returns the session.
     pub fn log_in(&self, host: usize, pin: &[u8]) -> Result<CK_SESSION_HANDLE> {
         let mut sessions = self.sessions.lock().expect("sessions");
         if sessions[host] == 0 {
@@ -361,7 +364,7 @@ pub fn code_in(approved: &Output) -> Option<String> {
     approved.status.success().then(|| said["data"]["code"].as_str().expect("a code").to_owned())
 }
 
-/// A host that has asked to join, and waits.
+/// A running `cluster join` command that is waiting for approval.
 pub struct Asking {
     child: Child,
     lines: std::io::Lines<BufReader<ChildStderr>>,
@@ -369,7 +372,7 @@ pub struct Asking {
 }
 
 impl Asking {
-    /// `join`: the command, on a host without a token.
+    /// Spawns `join`, the command for a host without a token, and waits until its request is in etcd.
     pub fn new(hosts: &Hosts, mut join: Command) -> Asking {
         join.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
         let mut child = join.spawn().expect("strongroom");
@@ -380,16 +383,16 @@ impl Asking {
         Asking { child, lines, fingerprint }
     }
 
-    /// Types the officer's code. Returns whether the host joined, and its output.
+    /// Enters the approval code. Returns whether the host joined, and the command's output.
     pub fn answer(mut self, code: &str) -> (bool, String) {
-        // A process that died reads nothing.
+        // Ignore the error: the process may have been killed already.
         let _ = writeln!(self.child.stdin.take().expect("stdin"), "{code}");
         let said: Vec<String> = self.lines.by_ref().map(|line| line.expect("line")).collect();
         (self.child.wait().expect("strongroom").success(), said.join("\n"))
     }
 }
 
-/// The functions of `Programs` work on every host's slot.
+/// Makes the methods of `Programs` available, since they work on any host's slot.
 impl std::ops::Deref for Hosts {
     type Target = Programs;
     fn deref(&self) -> &Programs {

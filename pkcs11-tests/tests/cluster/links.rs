@@ -1,4 +1,4 @@
-//! Trouble between a host and etcd: a slow link, and name servers that do not answer.
+//! Network problems between a host and etcd: a slow link, and unresponsive DNS servers.
 
 use super::hosts::{A, B, Hosts, soon};
 use super::shared::hosts;
@@ -8,12 +8,13 @@ use pkcs11_tests::{steps, tool_path};
 use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
-/// Longer than a host waits for a silent etcd.
+/// Longer than a host's timeout for an unresponsive etcd.
 const LONG: Duration = Duration::from_secs(5);
-/// Bytes a second.
+/// The slow link's bandwidth, in bytes per second.
 const PACE: usize = 100_000;
 
-/// B missed so many records that reading them takes longer than etcd may be silent, and all of them are on one page.
+/// B has missed so many records that downloading them, all in one page, takes longer than its timeout for an
+/// unresponsive etcd.
 #[test]
 fn a_host_catches_up_over_a_slow_link() {
     let hosts = &mut *hosts();
@@ -35,7 +36,8 @@ fn a_host_catches_up_over_a_slow_link() {
     hosts.all_the_same();
 }
 
-/// B's agent, with these endpoints before its own. Names that end in ".silent" get no answer.
+/// Starts B's agent with the endpoints in `more`, followed by the real ones if `own` is set. DNS lookups of names that
+/// end in `.silent` hang.
 fn agent(hosts: &Hosts, more: &str, own: bool) -> Child {
     let config = hosts.alone(B, "");
     let text = std::fs::read_to_string(&config).expect("configuration");
@@ -51,14 +53,14 @@ fn agent(hosts: &Hosts, more: &str, own: bool) -> Child {
     command.env("LD_PRELOAD", steps::preloaded(hosts.folder(), "names")).spawn().expect("agent")
 }
 
-/// A look-up that nobody answers delays neither another endpoint nor the agent's end.
+/// A hanging DNS lookup delays neither the use of another endpoint nor the agent's shutdown.
 #[test]
 fn silent_name_servers_delay_nothing() {
     let hosts = &mut *hosts();
     hosts.stop_agent(B);
     // The agent ends long before the look-up does.
     let end = |mut agent: Child| {
-        // SAFETY: a signal to a child of ours that was not waited for.
+        // SAFETY: the target is our own child, which has not been reaped.
         assert_eq!(unsafe { libc::kill(agent.id() as i32, libc::SIGTERM) }, 0);
         assert!(soon("the agent ends", || agent.try_wait().expect("agent")).success());
     };

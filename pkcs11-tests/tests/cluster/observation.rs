@@ -1,5 +1,5 @@
-//! What an operator sees of a cluster: the agent's numbers and lines, `cluster status` for monitors and as it
-//! changes, records compared one by one, and a host that holds something else.
+//! Tests of cluster observability: the agent's metrics and log, `cluster status` with `--check` and `--watch`,
+//! record-by-record comparison with `cluster verify`, and the detection of a diverged host.
 
 use super::hosts::{A, B, C, Hosts, soon};
 use super::shared::hosts;
@@ -14,7 +14,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::sync::{Arc, Mutex};
 
-/// A program whose output is kept, line by line.
+/// A child process whose output is captured line by line.
 struct Watched {
     child: Child,
     lines: Arc<Mutex<Vec<String>>>,
@@ -22,7 +22,7 @@ struct Watched {
 }
 
 impl Watched {
-    /// `standard_error` selects its lines, instead of those of standard output.
+    /// Captures standard error if `standard_error` is set, and otherwise standard output.
     fn start(mut command: Command, standard_error: bool) -> Watched {
         let mut child = match standard_error {
             true => command.stderr(Stdio::piped()).spawn(),
@@ -168,7 +168,8 @@ fn an_agent_says_in_lines_and_numbers_how_it_goes() {
     assert_eq!(number("peer_digest_differs c"), 0.0);
     assert_eq!(now[format!("strongroom_build_info {}", env!("CARGO_PKG_VERSION"))], 1.0, "{now}");
 
-    // While B is cut off, the log says so only once, however often the agent tries. The metrics still come.
+    // While B is partitioned, the log reports that only once, however often the agent retries. Metrics are still
+    // served.
     hosts.wires[B].cut();
     agent.says("cluster: cut off after");
     soon("it tried often", || (metrics(port)["strongroom_cluster_connected"] == 0.0).then_some(()));
@@ -214,7 +215,8 @@ fn records_that_etcd_lacks_are_named_and_sent_again() {
         said["data"]["records"],
         member(&ask(hosts, A, &["cluster", "status"]).1["data"], "a")["records"]
     );
-    // While no agent is there to repair it, records are altered, deleted, foreign, and on A only.
+    // With no agent running to repair them, alter one record in etcd, delete one, forge one, and create a key pair on C
+    // only.
     let place = |label: &str| {
         let key = hosts.find(user, label)[0];
         (hosts.unique_id(key), format!("{}r/{}", hosts.prefix(), hosts.unique_id(key)))
@@ -267,7 +269,7 @@ fn records_that_etcd_lacks_are_named_and_sent_again() {
     assert_eq!(ask(hosts, A, &["cluster", "verify"]).0, 0);
 }
 
-/// A change that never left its host, as after the loss of an outbox: nothing is pending, and yet the host differs.
+/// A change was never replicated, as after the loss of an outbox: nothing is pending, yet the host has diverged.
 #[test]
 fn a_difference_is_noticed_and_healed() {
     let hosts = &mut *hosts();
@@ -282,7 +284,7 @@ fn a_difference_is_noticed_and_healed() {
     assert_eq!(renamed, CKR_OK);
     let (_, described) = ask(hosts, C, &["status"]);
     let file = described["data"]["file"].as_str().expect("a file").to_owned();
-    // Another process does it: opening and closing the file in this one would release the module's locks.
+    // Use a subprocess: opening and closing the file in this process would release the module's locks.
     let lose = "import sqlite3, sys\ndb = sqlite3.connect(sys.argv[1])\ndb.execute('DELETE FROM outbox')\ndb.commit()";
     let lost = Command::new("python3").args(["-c", lose, &file]).status().expect("python3");
     assert!(lost.success());
@@ -291,7 +293,7 @@ fn a_difference_is_noticed_and_healed() {
     let (code, said) = ask(hosts, A, &["cluster", "status"]);
     let row = member(&said["data"], "c");
     assert_eq!((code, &row["state"], &row["pending"]), (0, &"differs".into(), &0.into()), "{said}");
-    // A monitor sees it, too, from the first moment on; and C reports that it is the odd one out.
+    // `cluster status --check` reports it immediately too, and C reports that it is the host that differs.
     let check = hosts.try_strongroom(A, &["cluster", "status", "--check"], "");
     let line = String::from_utf8_lossy(&[check.stdout, check.stderr].concat()).into_owned();
     assert!(line.contains("c differs") || line.contains("the digest of c differs"), "{line}");

@@ -1,4 +1,4 @@
-//! The work of programs on the hosts, through the one module that this process has.
+//! PKCS#11 helpers that act as applications on the hosts, through this process's single instance of the module.
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{Attribute, P256, bytes, number, template, yes};

@@ -1,4 +1,5 @@
-//! The cluster that the tests of a program share, one after the other: to found one takes longer than most tests.
+//! A cluster that the tests of one binary share, one at a time, because creating a cluster takes longer than most
+//! tests.
 
 use super::hosts::Hosts;
 use pkcs11_tests::call;
@@ -8,20 +9,21 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 static SHARED: Mutex<Option<Hosts>> = Mutex::new(None);
 
-/// The cluster, for one test. If the test fails, the cluster ends, and the next test gets a new one.
+/// Exclusive access to the cluster for one test. If the test fails, the cluster is shut down and the next test gets a
+/// new one.
 pub struct Shared(MutexGuard<'static, Option<Hosts>>);
 
 pub fn hosts() -> Shared {
     let mut shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
     shared.get_or_insert_with(|| {
-        // SAFETY: the function may run while the process ends.
+        // SAFETY: the handler is safe to run during process exit.
         unsafe { libc::atexit(end) };
         Hosts::new()
     });
     Shared(shared)
 }
 
-/// Ends etcd and the agents, which would outlive the tests.
+/// Stops etcd and the agents, which would otherwise outlive the tests.
 extern "C" fn end() {
     *SHARED.lock().unwrap_or_else(PoisonError::into_inner) = None;
 }

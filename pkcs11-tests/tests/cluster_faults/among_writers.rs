@@ -1,4 +1,4 @@
-//! Programs that write while something happens to the cluster.
+//! Runs writers in the background while a fault is injected into the cluster.
 
 use crate::hosts::{A, B, C, Hosts, Programs, soon};
 use cryptoki_sys::*;
@@ -6,11 +6,11 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// The codes that writers may get while the cluster suffers: the write waits, was not done, or another writer was
-/// faster.
+/// The errors that writers may get during a fault: the write is pending, was rejected, or lost a race with another
+/// writer.
 const HONEST: [CK_RV; 3] = [CKR_PENDING, CKR_TOKEN_WRITE_PROTECTED, CKR_FUNCTION_FAILED];
 
-/// Ends the writers, even if the test fails.
+/// Stops the writers on drop, even if the test fails.
 struct Stop<'a>(&'a AtomicBool);
 
 impl Drop for Stop<'_> {
@@ -19,11 +19,11 @@ impl Drop for Stop<'_> {
     }
 }
 
-/// The labels of the keys that were confirmed so far.
+/// The labels of the keys whose creation has been acknowledged so far.
 pub struct Confirmed<'a>(&'a Mutex<Vec<String>>);
 
 impl Confirmed<'_> {
-    /// Waits until each of these hosts has confirmed a key whose writing began after this call.
+    /// Waits until each of these hosts has acknowledged a write that started after this call.
     pub fn one_more(&self, on: &[usize]) {
         let of = |host: usize| {
             let begins = format!("-{host}-");
@@ -37,8 +37,8 @@ impl Confirmed<'_> {
     }
 }
 
-/// Programs on these hosts make keys, one after the other, while `meanwhile` does something to the cluster. Afterwards
-/// every confirmed key is on all hosts, and all hosts hold the same.
+/// Generates keys continuously on these hosts while `meanwhile` injects a fault. Then checks that the hosts converge
+/// and that no acknowledged key is lost.
 pub fn among_writers(
     hosts: &mut Hosts,
     name: &str,

@@ -1,4 +1,4 @@
-//! Conflicting changes, made by hosts that are cut off from each other or have different clocks.
+//! Conflicting changes on hosts that are partitioned or have skewed clocks.
 
 use crate::hosts::{A, B, C, Hosts, soon};
 use crate::partitions::everywhere;
@@ -8,8 +8,8 @@ use pkcs11_tests::keys::{bytes, no, yes};
 
 const BOB: &[u8] = b"bob:bob-9876";
 
-/// C is cut off. Both sides change the same attribute; a key is destroyed on one side and used on the other; one is
-/// made stricter in two ways; a user is locked and reset.
+/// While C is partitioned: both sides change the same attribute; a key is destroyed on one side and used on the other;
+/// a key is restricted on one side and modified on the other; a user is locked on one side and reset on the other.
 pub fn made_apart(hosts: &mut Hosts) {
     let user = hosts.user(A);
     for label in ["both", "used", "strict"] {
@@ -52,14 +52,14 @@ pub fn made_apart(hosts: &mut Hosts) {
     assert!(ids.iter().all(|id| *id == ids[0]), "{ids:?}");
 }
 
-/// B's clock is an hour ahead: versions decide who was first, not clocks. C's clock is an hour behind, at a time when
-/// etcd's certificate was not valid yet: C says so, and still works.
+/// B's clock is an hour ahead, which is harmless because version numbers order changes. C's clock is an hour behind,
+/// before etcd's certificate became valid: C reports that, and keeps working locally.
 pub fn a_wrong_clock(hosts: &mut Hosts) {
     hosts.stop_agent(B);
     hosts.environments[B] = under_clock("+1h");
     hosts.start_agent(B);
     hosts.strongroom(B, &["user", "create", "ahead", "--role", "CU"], "ahead-9876");
-    // The later password counts, whatever the clocks say.
+    // The later password wins, regardless of the clocks.
     for (host, password) in [(B, "ahead-on-b"), (A, "ahead-on-a"), (B, "again-on-b")] {
         soon("the user is there", || {
             hosts

@@ -1,5 +1,5 @@
-//! Changes to etcd and to token files without the agents' knowledge: records are forgotten, put back or deleted, or
-//! there is no room.
+//! Out-of-band changes to etcd and to token files: records are compacted, rolled back or deleted, or etcd runs out of
+//! space.
 
 use crate::hosts::{A, B, C, Hosts, soon};
 use crate::partitions::everywhere;
@@ -15,8 +15,8 @@ fn copy_files(from: &Path, to: &Path) {
     }
 }
 
-/// C's files are replaced by an old copy. What C had confirmed since then comes back from the others, and what was
-/// destroyed since then stays destroyed.
+/// Rolls C's files back to an old copy. C recovers its later writes from the other hosts, and destroyed keys stay
+/// destroyed.
 pub fn an_old_file(hosts: &mut Hosts) {
     let user = hosts.user(C);
     for label in ["old-kept", "old-destroyed", "old-changed"] {
@@ -38,7 +38,8 @@ pub fn an_old_file(hosts: &mut Hosts) {
         std::fs::remove_dir_all(&folder).expect("folder");
         copy_files(&copy, &folder);
     });
-    // Before C gets their news, it changes a key that was destroyed there, and an attribute that was changed there.
+    // Before C catches up, it modifies a key that has since been destroyed, and an attribute that has since been
+    // changed.
     let user = hosts.user(C);
     for label in ["old-destroyed", "old-changed"] {
         assert_eq!(hosts.set(user, hosts.find(user, label)[0], &[bytes(CKA_ID, b"by the copy")]), CKR_OK);
@@ -64,7 +65,7 @@ fn mend_all(hosts: &Hosts) {
     [A, B, C].iter().for_each(|host| hosts.mend(*host));
 }
 
-/// The key in etcd under which the record of A's private key is stored.
+/// Returns the etcd key of the record of the private key with this label on A.
 fn place(hosts: &Hosts, label: &str) -> String {
     let key = hosts.find(hosts.user(A), label)[0];
     format!("{}r/{}", hosts.prefix(), hosts.unique_id(key))
@@ -133,8 +134,8 @@ fn deletes_while_nobody_looks(hosts: &mut Hosts) {
     soon("the member is back", || hosts.etcd.keys(&member).first().cloned());
 }
 
-/// The whole token is deleted from etcd while all hosts are cut off. A host that was in step does not go on alone and
-/// call that a majority, until an operator of the hosts confirms that this is the right place.
+/// The whole token is deleted from etcd while all hosts are partitioned. A host that was in sync must not treat the
+/// empty etcd as its cluster until an operator confirms that with `cluster resync`.
 fn empties_it(hosts: &mut Hosts) {
     hosts.all_the_same();
     let prefix = hosts.prefix();
@@ -152,7 +153,8 @@ fn empties_it(hosts: &mut Hosts) {
     [A, B, C].iter().for_each(|host| hosts.connected(*host));
 }
 
-/// etcd is put back to a snapshot and then gets new changes, so its revision is beyond what all hosts have read.
+/// etcd is restored from a snapshot and then receives new writes, so its revision passes the last one that the hosts
+/// have read.
 fn puts_back_an_older_snapshot(hosts: &mut Hosts) {
     let user = hosts.user(A);
     hosts.pair(user, "destroyed-after-the-snapshot");
@@ -177,7 +179,7 @@ fn puts_back_an_older_snapshot(hosts: &mut Hosts) {
     }
 }
 
-/// etcd holds tens of thousands of keys that no member wrote, and then has no room at all.
+/// etcd holds tens of thousands of keys that no member wrote, and then runs out of space.
 pub fn full(hosts: &mut Hosts) {
     let prefix = hosts.prefix();
     let junk = format!("{prefix}r/x");

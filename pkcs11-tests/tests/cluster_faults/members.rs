@@ -1,5 +1,5 @@
-//! Faults between the members of etcd: links are cut, work in one direction only, or come and go; members die at each
-//! message of a write, or have no room on their disk.
+//! Faults among the etcd members: links are cut, one-way or flapping; members are killed at each message of a write, or
+//! run out of disk space.
 
 use crate::among_writers::among_writers;
 use crate::hosts::{A, B, C, Hosts, soon};
@@ -12,11 +12,11 @@ fn leader(hosts: &Hosts) -> usize {
     soon("etcd has a leader", || hosts.etcd.leader())
 }
 
-/// First the leader is cut off, then every member from the others, so that no majority is left.
+/// Isolates the leader, and then every member, so that etcd loses its quorum.
 pub fn cut_off(hosts: &mut Hosts) {
     hosts.etcd.links.isolate(leader(hosts));
     let user = hosts.user(A);
-    // A write that is pending was done, and must not be repeated.
+    // A pending write has been applied locally, and must not be repeated.
     soon("a majority is left", || match hosts.try_pair(user, "minority") {
         Ok(()) | Err(CKR_PENDING) => Some(()),
         Err(_) => None,
@@ -37,7 +37,7 @@ pub fn cut_off(hosts: &mut Hosts) {
     assert!(hosts.find(hosts.user(A), "refused").is_empty());
 }
 
-/// Links that come and go: between two members, around one, and in one direction only.
+/// Flapping links: between two members, around one member, and in one direction only.
 pub fn flapping(hosts: &mut Hosts) {
     among_writers(hosts, "flapping-members", &[A, B], |hosts, confirmed| {
         for round in 0..4 {
@@ -59,8 +59,7 @@ pub fn flapping(hosts: &mut Hosts) {
     });
 }
 
-/// Each member of etcd in turn dies before a message of a write is delivered, both between host and members and among
-/// the members.
+/// Kills each etcd member in turn just before each message of a write, including the messages among the members.
 pub fn die_at_each_word(hosts: &mut Hosts) {
     let user = hosts.user(A);
     hosts.all_the_same();
@@ -96,7 +95,7 @@ pub fn die_at_each_word(hosts: &mut Hosts) {
     }
 }
 
-/// One member's disk is full. Its etcd ends, as it always does then, and the others continue. Then all disks are full.
+/// One member's disk is full, so that member exits and the others continue. Then all disks are full.
 pub fn full_disks(hosts: &mut Hosts) {
     among_writers(hosts, "full-disks", &[A, B], |hosts, confirmed| {
         for members in [&[0][..], &[0, 1, 2]] {

@@ -1,4 +1,4 @@
-//! Messages between a host and etcd that are lost in one direction, lost now and then, or late.
+//! Network faults between a host and etcd: one-way partitions, flapping connections and latency.
 
 use crate::among_writers::among_writers;
 use crate::hosts::{A, B, C, Hosts, soon};
@@ -6,14 +6,14 @@ use cryptoki_sys::*;
 use pkcs11_tests::wires::Way;
 use std::time::Duration;
 
-/// A gets no answers, and B's requests do not arrive. Neither sees an error.
+/// A's responses and B's requests are silently held back, so neither host sees a connection error.
 pub fn one_way(hosts: &mut Hosts) {
     let hosts = &*hosts;
     let (users, there) = ([hosts.user(A), hosts.user(B)], hosts.user(C));
     // The logins were counted in the users' records, and etcd has those changes now.
     hosts.all_the_same();
     let before = hosts.etcd.keys(&hosts.prefix()).len();
-    // Leaves enough time to hold A's answer before it arrives.
+    // The latency leaves enough time to hold back A's response before it arrives.
     hosts.wires[A].slow(Duration::from_secs(1));
     hosts.wires[B].hold(Way::There);
     std::thread::scope(|scope| {
@@ -40,7 +40,7 @@ pub fn one_way(hosts: &mut Hosts) {
     everywhere(hosts, &["one-way-0", "one-way-1"]);
 }
 
-/// Every host finds exactly one key of each label and signs with it.
+/// Asserts that every host finds exactly one key for each label, and can sign with it.
 pub fn everywhere(hosts: &Hosts, labels: &[&str]) {
     for host in [A, B, C] {
         let user = hosts.user(host);
@@ -52,7 +52,7 @@ pub fn everywhere(hosts: &Hosts, labels: &[&str]) {
     }
 }
 
-/// B's connections come and go, each time at another moment of a write.
+/// B's connections are cut and restored repeatedly, each time at a different point in a write.
 pub fn flapping(hosts: &mut Hosts) {
     among_writers(hosts, "flapping", &[B], |hosts, confirmed| {
         for round in 0..8 {
@@ -65,8 +65,8 @@ pub fn flapping(hosts: &mut Hosts) {
     });
 }
 
-/// A's connection breaks for a moment, and is slow. There is a majority all the time, so writers wait and get no
-/// error. The same while A is connected, but reads everything again.
+/// A's connection drops briefly, and is slow. etcd keeps its quorum, so writers wait instead of failing. The same holds
+/// while A is connected and runs a full resync.
 pub fn a_moment(hosts: &mut Hosts) {
     let (hosts, user) = (&*hosts, hosts.user(A));
     let write = |label: String| {

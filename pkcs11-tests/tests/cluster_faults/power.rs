@@ -1,7 +1,7 @@
-//! A loss of power: what an agent committed without waiting for the disk is gone, from some commit on.
+//! Simulates a power failure, which loses the most recent commits that an agent made without fsync.
 //!
-//! SQLite's log has the pages of each commit in order, and is synced by each commit that waits. After a loss of power
-//! it ends anywhere behind the last sync: between two commits, or in the middle of a page.
+//! SQLite's WAL holds the pages of each commit in order, and every durable commit syncs it. After a power failure it
+//! may end anywhere after the last sync: between two commits, or in the middle of a page.
 
 use crate::hosts::{A, B, C, Hosts, soon};
 use crate::partitions::everywhere;
@@ -12,10 +12,10 @@ use pkcs11_tests::wires::Way;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// One in this many of the places where the log may end is tested.
+/// Only every n-th possible truncation point of the WAL is tested.
 const EVERY_END: usize = 9;
 
-/// Another process copies the file: closing it in this one would release the module's locks.
+/// Copies a file in a subprocess, because closing it in this process would release the module's locks.
 fn copy(from: &Path, to: &Path) {
     assert!(Command::new("cp").arg(from).arg(to).status().expect("cp").success());
 }
@@ -24,7 +24,7 @@ fn log_of(token: &Path) -> PathBuf {
     token.with_extension("db-wal")
 }
 
-/// SQLite's log: 32 bytes, then frames of a page and 24 bytes each.
+/// SQLite's WAL: a 32-byte header, then frames of a 24-byte header and one page each.
 struct Log {
     bytes: Vec<u8>,
     frame: usize,
@@ -37,8 +37,8 @@ impl Log {
         Log { bytes, frame: 24 + page as usize }
     }
 
-    /// Where commits end: at frames that hold the file's size. Frames from before the log began anew have another
-    /// salt.
+    /// Returns the end offsets of the commits. A commit frame has a non-zero database size. Frames from before the last
+    /// WAL reset have a different salt.
     fn commits(&self) -> Vec<usize> {
         let frames =
             self.bytes[32..].chunks_exact(self.frame).take_while(|frame| frame[8..16] == self.bytes[16..24]);
@@ -47,23 +47,22 @@ impl Log {
     }
 }
 
-/// C adopts keys from others, and notes its own as sent. Then the power fails, and C starts again from each state in
-/// which the disk may be.
+/// C receives keys from other hosts, and marks its own as sent. Then the power fails, and C restarts from the possible
+/// states of its disk.
 pub fn lost(hosts: &mut Hosts) {
     hosts.all_the_same();
     hosts.stop_agent(C);
-    // The log begins anew.
+    // Closing the token resets the WAL.
     hosts.without_module(|| ());
     let steps = hosts.folder().join("power.steps");
     hosts.environments[C] = struck(hosts, C, "count", 0);
     hosts.environments[C].push(("STEPS_LOG".into(), steps.to_str().expect("path").to_owned()));
     hosts.start_agent(C);
     let (token, users) = (hosts.file(C), [A, B, C].map(|host| hosts.user(host)));
-    // Logins are counted in the users' records, and a change that replaces a record waits for the disk. So these have
-    // to be over.
+    // Logins update the users' records, and replacing a record is a durable commit. So wait until these have
+    // replicated.
     hosts.all_the_same();
-    // C's own commit waits for the disk, and all earlier ones are synced with it. That the record was sent is noted
-    // later.
+    // C's own commit is durable, and syncs all earlier ones with it. The record is marked as sent in a later commit.
     hosts.wires[C].hold(Way::There);
     hosts.pair(users[C], "power-own");
     let durable = *Log::read(&token).commits().last().expect("a commit");
@@ -107,7 +106,7 @@ pub fn lost(hosts: &mut Hosts) {
     }
 }
 
-/// Makes keys on A, and waits until C's agent has noted them and its own.
+/// Generates keys on A, and waits until C's agent has stored them and marked its own key as sent.
 fn new_keys_come(hosts: &Hosts, [by_a, by_b, by_c]: [CK_SESSION_HANDLE; 3]) {
     (0..3).for_each(|n| hosts.pair(by_a, &format!("power-{n}")));
     soon("B has C's", || hosts.find(by_b, "power-own").first().copied());
@@ -115,7 +114,7 @@ fn new_keys_come(hosts: &Hosts, [by_a, by_b, by_c]: [CK_SESSION_HANDLE; 3]) {
     soon("C notes that it was sent", || (hosts.status(C)["pending"] == 0).then_some(()));
 }
 
-/// Starts C, and waits until it has all that was confirmed. Returns what its agent logged.
+/// Starts C's agent, and waits until it has all acknowledged keys. Returns what it logged.
 fn comes_back(hosts: &mut Hosts) -> String {
     let before = hosts.log(C).len();
     hosts.start_agent(C);

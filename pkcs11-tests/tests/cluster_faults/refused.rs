@@ -1,5 +1,5 @@
-//! Things that are wrong from the start: certificates, passwords, places, clusters, epochs, requests. Each refusal
-//! names its reason, and the token still works.
+//! Invalid configuration and input: wrong certificates, passwords, prefixes, clusters, epochs and join requests. Each
+//! is rejected with its reason, and the token keeps working.
 
 use crate::hosts::{A, B, C, Hosts, soon};
 use crate::partitions::everywhere;
@@ -13,7 +13,7 @@ pub fn bad_input(hosts: &mut Hosts) {
     a_join_request_replayed(hosts);
 }
 
-/// Somebody else's certificate authority, and a certificate issued by it.
+/// Creates an unrelated CA, and a certificate issued by it.
 fn foreign_certificates(folder: &Path) {
     let openssl = |words: &str| {
         let done = Command::new("openssl").current_dir(folder).args(words.split(' ')).output();
@@ -65,7 +65,7 @@ fn wrong_ways_to_etcd(hosts: &mut Hosts) {
     hosts.start_agent(C);
 }
 
-/// An epoch begins while C is away. Its key is altered in etcd while no agent is there to repair it.
+/// A new epoch begins while C is offline. Its key is then altered in etcd, with no agent running to repair it.
 fn a_wrong_epoch(hosts: &mut Hosts) {
     hosts.stop_agent(C);
     hosts.strongroom(A, &["cluster", "rotate"], "");
@@ -90,7 +90,7 @@ fn a_wrong_epoch(hosts: &mut Hosts) {
     everywhere(hosts, &["of-the-new-epoch", "of-the-old-epoch"]);
 }
 
-/// Somebody kept a join request, and puts it into etcd again after its host joined.
+/// A captured join request is replayed into etcd after its host has joined.
 fn a_join_request_replayed(hosts: &mut Hosts) {
     let (fingerprint, request) = hosts.requests[0].clone();
     hosts.etcd.put(&format!("strongroom/join/{fingerprint}"), &request);

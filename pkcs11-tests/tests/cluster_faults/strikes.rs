@@ -1,4 +1,4 @@
-//! kill -9 and a full disk at every step of a write: in the program that writes, in the agents, in etcd.
+//! Injects SIGKILL or a full disk at every step of a write, in the writing application and in the agents.
 
 use crate::hosts::{A, B, C, Hosts, Programs, soon};
 use crate::partitions::everywhere;
@@ -20,7 +20,8 @@ pub fn struck(hosts: &Hosts, host: usize, mode: &str, step: usize) -> Vec<(Strin
     environment
 }
 
-/// The writing program dies, or has no room, at each of its steps: the key is on every host or on none.
+/// The writing application is killed, or finds the disk full, at each of its file operations. The key must end up on
+/// every host or on none.
 pub fn the_writer(hosts: &mut Hosts) {
     let write = |mode: &str, step: usize, label: &str| {
         let mut role = Command::new(std::env::current_exe().expect("this program"));
@@ -57,7 +58,8 @@ pub fn the_writer(hosts: &mut Hosts) {
     println!("  {count} steps");
 }
 
-/// The agent dies while a request is on its way, and while its answer is. (Members of etcd: `members::die_at_each_word`.)
+/// The agent is killed while a request is in flight, and again while its response is. For etcd members, see
+/// `members::die_at_each_word`.
 pub fn around_a_send(hosts: &mut Hosts) {
     let labels = ["request", "answer"];
     for (label, way) in labels.into_iter().zip([Way::There, Way::Back]) {
@@ -67,7 +69,7 @@ pub fn around_a_send(hosts: &mut Hosts) {
         let (before, held) = (records(hosts), hosts.contents(A).len());
         match way {
             Way::There => hosts.wires[A].hold(way),
-            // Leaves enough time to hold the answer before it arrives.
+            // The latency leaves enough time to hold back the response before it arrives.
             Way::Back => hosts.wires[A].slow(Duration::from_secs(1)),
         }
         let made = held_write(hosts, user, label, |hosts| {
@@ -100,13 +102,14 @@ fn held_write(
     writer.join().expect("the writer")
 }
 
-/// C's agent dies at later and later steps on the disk. It adopts keys from others, sends C's own, and notes both.
+/// Kills C's agent at each successive file operation, while it receives keys from other hosts, sends C's keys, and
+/// records both.
 pub fn the_agent(hosts: &mut Hosts) {
     hosts.stop_agent(C);
     let mut step = 1;
     let mut before = Vec::new();
     loop {
-        // Each agent that dies leaves its work to the next one: to adopt, to destroy, to send.
+        // Each killed agent leaves the next one a key to receive, one to destroy and one to send.
         let label = format!("agent-{step}");
         let (here, there) = (hosts.user(A), hosts.user(C));
         hosts.pair(here, &format!("{label}-adopted"));
@@ -147,7 +150,7 @@ pub fn the_agent(hosts: &mut Hosts) {
     assert_eq!(hosts.find(there, &format!("agent-{step}-adopted")).len(), 1);
 }
 
-/// C's agent has no room for the keys from others. It says so, and continues when there is room.
+/// C's disk is full when keys arrive from other hosts. The agent logs that, and continues once there is space.
 pub fn a_full_disk(hosts: &mut Hosts) {
     hosts.stop_agent(C);
     hosts.environments[C] = struck(hosts, C, "while", 0);

@@ -1,4 +1,5 @@
-//! Programs on host A: twenty at once, one that forks, and one that is killed or has no room at a step.
+//! Writing applications on host A: twenty in parallel, one that forks, and one that is killed or finds the disk full at
+//! a chosen step.
 
 use crate::hosts::{A, C, Hosts, Programs, soon};
 use cryptoki_sys::*;
@@ -9,7 +10,7 @@ use std::ptr::null_mut;
 const PROCESSES: usize = 20;
 const EACH: usize = 2;
 
-/// The module in this process, and a session on host A with the user.
+/// Initialises the module in this process, and logs the default user in on host A.
 fn program() -> (Programs, CK_SESSION_HANDLE) {
     let programs = Programs::load();
     assert_eq!(call!(programs.module, C_Initialize, null_mut()), CKR_OK);
@@ -18,7 +19,8 @@ fn program() -> (Programs, CK_SESSION_HANDLE) {
     (programs, session)
 }
 
-/// A role: a process on host A. `make LABEL` and `fork LABEL` make key pairs, and the answer is the code.
+/// Subprocess entry point for a writer on host A. The requests `make LABEL` and `fork LABEL` generate key pairs, and
+/// the response is the return code.
 #[test]
 #[ignore = "a role of the cluster's tests"]
 fn role_writer() {
@@ -32,17 +34,17 @@ fn role_writer() {
         if word == "make" {
             return several(label).to_string();
         }
-        // SAFETY: the child makes keys through the module, which supports that, and ends at once.
+        // SAFETY: the child only generates keys through the module, which is fork-safe, and then exits.
         match unsafe { libc::fork() } {
             0 => {
                 let code = several(&format!("{label}-child"));
-                // SAFETY: ends this process without the parent's handlers.
+                // SAFETY: exits this process without running the parent's exit handlers.
                 unsafe { libc::_exit(i32::from(code != CKR_OK)) }
             }
             child => {
                 let mine = several(&format!("{label}-parent"));
                 let mut ended = 0;
-                // SAFETY: waits for the child just made.
+                // SAFETY: waits for the child that was just forked.
                 assert_eq!(unsafe { libc::waitpid(child, &mut ended, 0) }, child);
                 if ended == 0 { mine.to_string() } else { format!("child:{ended}") }
             }
@@ -50,7 +52,8 @@ fn role_writer() {
     });
 }
 
-/// A role: makes the key pair LABEL on host A, and is struck by MODE at STEP. Prints `result CODE STEPS`.
+/// Subprocess entry point: generates the key pair `LABEL` on host A, with the fault `MODE` injected at `STEP`. Prints
+/// `result CODE STEPS`.
 #[test]
 #[ignore = "a role of the cluster's tests"]
 fn role_struck() {

@@ -1,4 +1,4 @@
-//! kill -9 at the steps that a command takes on its host's disk, and then the same command again.
+//! Kills cluster commands at their file operations with SIGKILL, and then reruns them.
 
 use crate::hosts::{A, Asking, B, C, Hosts, code_in, soon};
 use pkcs11_tests::steps::{self, first_and_pace};
@@ -7,13 +7,13 @@ use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-/// Only one step in so many is struck, because each needs a host that joins and leaves.
+/// Only every n-th step is tested, because each needs a host to join and leave.
 const EVERY: usize = 20;
 const PASSPHRASE: &str = "correct horse battery";
 
-/// Repeats a round for each step: a host is approved, joins and is removed, an epoch begins, and a backup is merged.
-/// Each of these commands dies at that step. STEPS=all strikes at every step, until no command dies any more (except
-/// `join`, whose new file has more steps).
+/// Runs one round for each step: a host is approved, joins and is removed, an epoch begins, and a backup is merged.
+/// Each of these commands is killed at that step. `STEPS=all` tests every step, until all commands finish before it
+/// (except `join`, whose new file takes more steps).
 pub fn at_its_steps(hosts: &mut Hosts) {
     let library = steps::build(hosts.folder());
     let (mut step, pace) = first_and_pace(EVERY);
@@ -37,14 +37,15 @@ struct Round<'a> {
 }
 
 impl Round<'_> {
-    /// Makes a command die at this round's step in a folder. Returns whether it survived, and its output.
+    /// Runs a command that is killed at this round's step in a directory. Returns whether it finished first, and its
+    /// output.
     fn struck(&self, mut command: Command, folder: &Path) -> (bool, Output) {
         let strike = steps::environment(self.library, folder, "kill", self.step);
         let output = command.envs(strike).output().expect("strongroom");
         (output.status.code().is_some(), output)
     }
 
-    /// Runs a command on A that dies, and then runs it again. Returns whether it survived the first time.
+    /// Runs a command on A with fault injection, and then reruns it. Returns whether the first run finished.
     fn twice(&self, words: &[&str]) -> bool {
         let folder = self.hosts.file(A).parent().expect("a folder").to_owned();
         let (survived, _) = self.struck(self.command(words), &folder);
@@ -86,7 +87,8 @@ impl Round<'_> {
         assert!(code_in(&first).is_none_or(|first| first == code));
         let (joined, said) = asking.answer(&code);
         if !joined {
-            // The command continues if the token was made. Otherwise it asks to join anew, and nobody approves that.
+            // The rerun continues if the token was created. Otherwise it sends a new join request, which nobody
+            // approves.
             let again = join(&["--wait", "1"]).output().expect("strongroom");
             let said = said + &String::from_utf8_lossy(&again.stderr);
             let made = folder.join("token.db").exists();
@@ -108,7 +110,7 @@ impl Round<'_> {
         survived
     }
 
-    /// The backup is of host C, which is cut off and has a key that no other host has.
+    /// Merges a backup of host C, which is disconnected and has a key that no other host has.
     fn a_backup_is_merged(&self) -> bool {
         let (hosts, label) = (self.hosts, format!("merged-{}", self.step));
         hosts.pair(hosts.user(C), &label);
