@@ -1,8 +1,9 @@
-//! `ci/bench hosts`: what a second host adds, what TLS costs, how soon a program goes on when its host dies, and how a host takes
-//! a wave of clients. Exits 1 when a promise is broken.
+//! `ci/bench hosts`: measures the speed-up from a second host, the overhead of TLS, the failover time when a host dies,
+//! and how a host copes with a burst of new clients. Exits with 1 if a performance target is missed.
 //!
-//! Usage: `hosts [--quick]`; `STRONGROOM_MODULE` names the module, beside which the command lies. The two sides of a ratio take
-//! turns, and the median of these rounds counts, because other work on the machine comes and goes.
+//! Usage: `hosts [--quick]`. `STRONGROOM_MODULE` names the module; the `strongroom` command must be in the same
+//! directory. The two sides of a ratio alternate, and the median of these rounds is reported, because the machine's
+//! background load varies.
 
 #[path = "hosts/crowd.rs"]
 mod crowd;
@@ -21,16 +22,16 @@ use std::time::{Duration, Instant};
 
 const THREADS: usize = 16;
 const CLIENTS: usize = 1000;
-/// How many programs use two hosts when one of them dies.
+/// The number of client processes in the failover measurement.
 const PROGRAMS: usize = 20;
 
-/// How much is measured.
+/// The number and duration of the measurements.
 #[derive(Clone, Copy)]
 struct Effort {
     rounds: usize,
     /// How long each side of a ratio runs in a round.
     time: Duration,
-    /// How often a host is killed, and how often one is stopped.
+    /// How many times a host is killed, and how many times one is paused with SIGSTOP.
     deaths: usize,
 }
 
@@ -39,7 +40,8 @@ fn median(mut values: Vec<f64>) -> f64 {
     values[values.len() / 2]
 }
 
-/// The medians of two measurements that take turns, and of the second's ratio to the first.
+/// Runs rounds of two alternating measurements. Returns the median of each, and the median ratio of the second to the
+/// first.
 fn compare(rounds: usize, mut round: impl FnMut() -> [f64; 2]) -> [f64; 3] {
     let all: Vec<[f64; 3]> = (0..rounds).map(|_| round()).map(|[one, two]| [one, two, two / one]).collect();
     [0, 1, 2].map(|column| median(all.iter().map(|row| row[column]).collect()))
@@ -54,7 +56,7 @@ fn second_host(site: &Site, effort: Effort, promises: &mut Promises) {
     let signers = [&[&hosts[0]][..], &[&hosts[0], &hosts[1]]]
         .map(|hosts| Signer::new(program(&site.client(hosts)), RSA));
     let rate = |signer: &Signer| signer.rate(THREADS, effort.time);
-    // Connections are made before the time counts.
+    // Warm-up, so that connection setup is not measured.
     for signer in &signers {
         signer.count(THREADS, effort.time / 2);
     }
@@ -90,11 +92,11 @@ fn tls(site: &Site, effort: Effort, promises: &mut Promises) {
     promises.at_most("TLS, times the socket's processor time", ratio, 1.3);
 }
 
-/// How long the next signature takes for the programs whose host has just died.
+/// Kills or pauses a host, and returns the latency of the next signature for each program that was using it.
 fn after_death(site: &Site, is_silent: bool) -> Vec<Duration> {
     let mut hosts = [(); 2].map(|()| Host::start(&site.config));
     let client = site.client(&hosts.each_ref());
-    // A program chooses its host by chance, and one thread stays there.
+    // A program chooses its host at random, and a single thread then sticks to it.
     let programs = (0..PROGRAMS).map(|_| {
         let before = hosts.each_ref().map(Host::calls);
         let program = Crowd::gather(1, || {
@@ -132,13 +134,13 @@ fn wave(site: &Site, promises: &mut Promises) {
     println!("Each makes a TLS connection, logs in with a password that costs little to check, and signs:");
     let host = Host::start(&site.config);
     let client = site.client(&[&host]);
-    // The processes share the library's pages. None of them has begun to use it.
+    // Loaded before forking, so that the processes share the library's pages. It is not initialised yet.
     let _library = Module::load();
     let mut crowd = Crowd::gather(CLIENTS, || {
         || {
             let signer = Signer::in_own_process(&client);
             signer.sign(signer.session);
-            // Its connection stays until all are served.
+            // Keeps the connection open until all clients are served.
             std::mem::forget(signer);
         }
     });

@@ -1,8 +1,9 @@
-//! `ci/bench kms`: what `strongroom kms serve` costs, and how soon it answers at the rate that AWS KMS asks with. Exits 1 when a
-//! promise is broken.
+//! `ci/bench kms`: measures the CPU cost of `strongroom kms serve`, and its latency at AWS KMS's maximum request rate.
+//! Exits with 1 if a performance target is missed.
 //!
-//! Usage: `kms [--quick]`; `STRONGROOM_MODULE` names the module, beside which the command lies. Other work on the machine makes
-//! answers late, and never early. So the 99th percentile that counts is that of the best ten seconds.
+//! Usage: `kms [--quick]`. `STRONGROOM_MODULE` names the module; the `strongroom` command must be in the same
+//! directory. Background load on the machine can only add latency, so the 99th percentile is taken from the best
+//! ten-second window.
 
 #[path = "../tests/keystore/mod.rs"]
 mod keystore;
@@ -21,16 +22,16 @@ use pkcs11_tests::kms::{Proxy, Request};
 use promises::{Promises, costs_of, share};
 use std::time::{Duration, Instant};
 
-/// Requests a second that KMS sends to a key store at most, unless AWS is asked for more.
+/// The maximum requests per second that KMS sends to a key store, unless AWS raises the quota.
 const RATE: u32 = 1800;
-/// KMS gives up after this time.
+/// The request timeout of KMS.
 const PATIENCE_MS: f64 = 250.0;
 
 fn processor(proxy: &Proxy) -> Duration {
     costs_of(proxy.process()).expect("the service runs").processor
 }
 
-/// Processor time of the service for each request, in microseconds.
+/// Measures the service's CPU time per request, in microseconds.
 fn cost(proxy: &Proxy, request: &Request, times: u32) -> f64 {
     let ask = |times: u32| {
         let one = || {

@@ -1,8 +1,9 @@
-//! `ci/bench`: our module beside other modules and the raw primitives, interleaved in one run.
+//! `ci/bench`: compares our module with other PKCS#11 modules and with the raw primitives, interleaved in one run.
 //!
-//! Usage: `ratios [--quick] [--objects NUMBER] [--out FOLDER] NAME=MODULE.so …`, the first is ours. Each figure is the median of several
-//! short passes, the subjects taking turns, in processor time of the thread, because times on shared machines are
-//! noisy; read the ratios. To add a line: a row in `WORK`.
+//! Usage: `ratios [--quick] [--objects NUMBER] [--out FOLDER] NAME=MODULE.so …`, where the first module is ours. Each
+//! figure is the median of several short passes that alternate between the subjects. Passes are measured in thread CPU
+//! time, because wall-clock times on shared machines are noisy; rely on the ratios. To add a benchmark, add a row to
+//! `BENCHMARKS`.
 
 #[path = "ratios/calls.rs"]
 mod calls;
@@ -40,7 +41,8 @@ use task::{Pair::*, Task, Task::*};
 
 const PASS_TIME: Duration = Duration::from_millis(150);
 
-/// What is done, and the least ratio to raw that we promise (0: none).
+/// The benchmarks: name, task, and the target for our minimum throughput relative to the raw primitive (0 for no
+/// target).
 const WORK: &[(&str, Task, f64)] = &[
     ("RSA-2048 sign", Sign(Rsa(2048)), 0.96),
     ("RSA-3072 sign", Sign(Rsa(3072)), 0.96),
@@ -78,19 +80,19 @@ const WORK: &[(&str, Task, f64)] = &[
     ("C_GetSessionInfo", SessionInfo, 0.0),
 ];
 
-/// The most that a call may cost more than the raw primitive for 64 bytes, in microseconds.
+/// The target for a call's maximum overhead over the raw primitive on 64 bytes, in microseconds.
 const MORE: f64 = 1.0;
 
-/// Does one operation, and says whether that went well; boxed so that all subjects look alike.
+/// Performs one operation, and returns whether it succeeded. Boxed, so that all subjects have the same type.
 pub type Operation<'a> = Box<dyn FnMut() -> bool + 'a>;
 
-/// What this thread has used of the processor: other jobs of the machine do not count.
+/// Returns this thread's CPU time, which excludes the machine's other jobs.
 fn processor_time() -> Duration {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }
 
-/// Operations per second in one pass.
+/// Runs one pass, and returns the operations per second.
 fn pass(operation: &mut Operation<'_>, length: Duration) -> f64 {
     let (start, mut count, mut batch) = (processor_time(), 0u64, 1u64);
     loop {
@@ -108,7 +110,7 @@ fn pass(operation: &mut Operation<'_>, length: Duration) -> f64 {
     }
 }
 
-/// The median of all passes for each subject, taking turns; `None` where a subject cannot.
+/// Runs alternating passes, and returns each subject's median rate, or `None` if it does not support the task.
 fn race(subjects: &mut [Option<Operation<'_>>], quick: bool) -> Vec<Option<f64>> {
     let (passes, length) = if quick { (3, PASS_TIME / 5) } else { (7, PASS_TIME) };
     let mut rates = vec![Vec::new(); subjects.len()];
@@ -124,7 +126,7 @@ fn race(subjects: &mut [Option<Operation<'_>>], quick: bool) -> Vec<Option<f64>>
     rates.into_iter().map(median).collect()
 }
 
-/// The lines of `WORK` that `only` names; ours with a token key, too.
+/// Runs the rows of `BENCHMARKS` whose name contains `only`. Our module is also measured with a token key.
 fn measure(subjects: &[Subject], quick: bool, only: &str, broken: &mut Vec<String>) -> Report {
     let openssl = openssl::Openssl::load();
     let names = ["aws-lc", "openssl", "rustcrypto"].into_iter();
@@ -155,14 +157,14 @@ fn measure(subjects: &[Subject], quick: bool, only: &str, broken: &mut Vec<Strin
     report
 }
 
-/// What was asked for.
+/// The command-line arguments.
 #[derive(Default)]
 struct Arguments {
     quick: bool,
-    /// How many keys are many.
+    /// The number of keys for the large-token benchmark.
     objects: Option<usize>,
     out: Option<PathBuf>,
-    /// Names and paths.
+    /// The name and path of each module.
     modules: Vec<(String, String)>,
 }
 
@@ -171,7 +173,7 @@ impl Arguments {
         let (mut read, mut all) = (Arguments::default(), std::env::args().skip(1));
         while let Some(argument) = all.next() {
             match (&argument[..], argument.split_once('=')) {
-                // Cargo says so.
+                // Passed by `cargo bench`.
                 ("--bench", _) => {}
                 ("--quick", _) => read.quick = true,
                 ("--objects", _) => read.objects = all.next().and_then(|number| number.parse().ok()),
@@ -203,8 +205,8 @@ fn main() {
     let tool = Path::new(path).with_file_name("strongroom");
     let mut subjects: Vec<Subject> = modules.iter().map(|(name, path)| Subject::load(name, path)).collect();
     let mut broken = Vec::new();
-    // For a profiler: `ONLY="GCM 1 KiB"` runs the lines that hold the text and nothing else, `ONLY=threads` and the like
-    // one of these parts.
+    // For profiling: `ONLY="GCM 1 KiB"` runs only the rows that contain the text, and `ONLY=threads` and the like run
+    // one of the sections below.
     let only = std::env::var("ONLY").unwrap_or_default();
     let asked = |part: &str| part.contains(&only) && !quick;
     let report = measure(&subjects, quick, &only, &mut broken);

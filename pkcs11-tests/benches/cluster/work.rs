@@ -1,4 +1,5 @@
-//! The pieces that are measured, each beside what bounds it.
+//! The scenarios of the cluster benchmark: write latency, replication throughput, catch-up, joining, and signing during
+//! replication. Each is compared with its baseline or target.
 
 use crate::hosts::{A, B, C, Hosts, soon};
 use crate::promises::{Costs, Promises, share};
@@ -8,17 +9,18 @@ use pkcs11_tests::keys::{P256, bytes, number, yes};
 use pkcs11_tests::params::mechanism;
 use std::time::{Duration, Instant};
 
-/// Keys that are made one by one.
+/// The number of keys created one at a time for the latency measurement.
 const ROUNDS: usize = 200;
-/// Records in a transaction of the sync's.
+/// The number of records in one replication transaction.
 const BATCH: usize = 64;
-/// How long one side works before the other has its turn.
+/// How long each side of a comparison runs before the other takes over.
 const SLICE: Duration = Duration::from_millis(700);
 
-/// Records a second, by the clock, that a host catches up.
+/// The target for a host that catches up, in records per second of wall-clock time.
 const CATCH_UP: f64 = 10_000.0;
 
-/// A key is made on A with durability `quorum`, and looked for on B; in turn with puts of the same size.
+/// Measures how long it takes to create a key on A with durability `quorum`, and until it appears on B. Alternates with
+/// plain etcd puts of the same size.
 pub fn latency(hosts: &mut Hosts, promises: &mut Promises) {
     println!("\nOne key at a time, with durability quorum ({ROUNDS} times):");
     let (here, there) = (hosts.user(A), hosts.user(B));
@@ -53,7 +55,8 @@ pub fn latency(hosts: &mut Hosts, promises: &mut Promises) {
     assert_eq!(call!(hosts.module, C_Logout, there), CKR_OK);
 }
 
-/// A's agent sends what was made without it, in turn with bare transactions. B's agent does not run.
+/// Measures how fast A's agent sends a backlog of records, alternating with plain etcd transactions. B's agent is
+/// stopped.
 pub fn stream(hosts: &mut Hosts, count: usize, promises: &mut Promises) {
     println!("\nA stream of {count} records from A:");
     hosts.stop_agent(B);
@@ -102,7 +105,7 @@ pub fn stream(hosts: &mut Hosts, count: usize, promises: &mut Promises) {
     promises.at_most("MiB of the sending agent", hosts.agent_costs(A).memory, 150.0);
 }
 
-/// B's agent starts again, and has all of it to read.
+/// Restarts B's agent, and measures how fast it reads the records that it missed.
 pub fn catch_up(hosts: &mut Hosts, count: usize, promises: &mut Promises) {
     println!("\nB was away, and catches up {count} records:");
     let begun = Instant::now();
@@ -114,7 +117,7 @@ pub fn catch_up(hosts: &mut Hosts, count: usize, promises: &mut Promises) {
     promises.at_most("MiB of the agent", costs.memory, 150.0);
 }
 
-/// C joins, and has everything to read.
+/// Measures how fast C reads all records when it joins.
 pub fn join(hosts: &mut Hosts, count: usize, promises: &mut Promises) {
     println!("\nC joins, and reads {count} records from nothing:");
     let (time, costs) = hosts.join(C);
@@ -136,7 +139,7 @@ fn said(count: usize, time: Duration, costs: &Costs) {
     );
 }
 
-/// B signs while its agent takes what A made meanwhile, in turn with rest.
+/// Compares B's signing rate while its agent applies A's new records with its rate when idle.
 pub fn signing(hosts: &mut Hosts, count: usize, promises: &mut Promises) {
     println!("\nP-256 signatures on B, at rest and while {count} records come in:");
     let here = hosts.user(A);
@@ -160,7 +163,7 @@ pub fn signing(hosts: &mut Hosts, count: usize, promises: &mut Promises) {
         soon("A has sent them", Duration::from_millis(50), || {
             (hosts.bare.count(&records) == before + count).then_some(())
         });
-        // What was written just now is still on its way to the disk.
+        // Lets recent writes reach the disk.
         std::thread::sleep(Duration::from_secs(1));
         let since = Instant::now();
         rest.push(sign(hosts, there, key, &mut || since.elapsed() < Duration::from_secs(1)));
@@ -183,13 +186,13 @@ pub fn signing(hosts: &mut Hosts, count: usize, promises: &mut Promises) {
     promises.at_least("of the rate at rest, by the clock (median)", ratio(|rates| rates.0), 0.9);
 }
 
-/// What this thread has used of the processor.
+/// Returns this thread's CPU time.
 fn processor_time() -> Duration {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }
 
-/// Signatures per second while `more` says so: by the clock, and of the thread's processor time.
+/// Signs while `more` returns true. Returns signatures per second of wall-clock time, and of the thread's CPU time.
 fn sign(
     hosts: &Hosts,
     session: CK_SESSION_HANDLE,

@@ -1,15 +1,15 @@
-//! Processes that get ready, and then do one thing at the same moment.
+//! A group of forked processes that prepare, and then start their work at the same moment.
 
 use std::io::{PipeReader, PipeWriter, Read, Write, pipe};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
 
-/// No process lives longer.
+/// A watchdog alarm kills each process after this time.
 const LIFE_SECONDS: u32 = 120;
-/// In place of a time.
+/// Reported instead of a duration if the work panicked.
 const FAILED: u64 = u64::MAX;
 
-/// The processes are killed with this value.
+/// A group of worker processes, which are killed on drop.
 pub struct Crowd {
     processes: Vec<libc::pid_t>,
     start: PipeWriter,
@@ -17,7 +17,8 @@ pub struct Crowd {
 }
 
 impl Crowd {
-    /// Forks, and waits until each process has run `prepare`, which returns its work. The caller must have one thread.
+    /// Forks `count` processes, and waits until each has run `prepare`, which returns its work. The caller must be
+    /// single-threaded.
     pub fn gather<Work: FnOnce()>(count: usize, prepare: impl Fn() -> Work) -> Crowd {
         let ((started, start), (reports, report)) = (pipe().expect("a pipe"), pipe().expect("a pipe"));
         let mut crowd = Crowd { processes: Vec::new(), start, reports };
@@ -34,12 +35,12 @@ impl Crowd {
         crowd
     }
 
-    /// Lets all begin their work.
+    /// Signals all processes to start their work.
     pub fn go(&mut self) {
         self.start.write_all(&vec![0; self.processes.len()]).expect("the start");
     }
 
-    /// Waits for all. Returns how long the work took for those that succeeded.
+    /// Waits for all processes. Returns the duration of the work for each one that succeeded.
     pub fn times(&mut self) -> Vec<Duration> {
         let report = |_| {
             let mut bytes = [0; 8];

@@ -1,4 +1,4 @@
-//! A token with two keys, its hosts and clients, and programs that sign.
+//! The fixture of the hosts benchmark: a token with two keys, its hosts and clients, and programs that sign.
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{bytes, number};
@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-/// A key's type, which is its label too, and what it signs with.
+/// A key type, which is also the key's label, and its signing mechanism.
 pub type Kind = (&'static str, CK_MECHANISM_TYPE);
 pub const RSA: Kind = ("RSA-4096", CKM_RSA_PKCS);
 pub const EC: Kind = ("P-256", CKM_ECDSA);
@@ -24,7 +24,7 @@ pub struct Site {
 
 impl Site {
     pub fn new() -> Site {
-        // The hosts inherit this. Their unit for systemd raises the limit, too.
+        // The hosts inherit this limit. Their systemd unit raises it, too.
         let maximum = getrlimit(Resource::Nofile).maximum;
         setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).expect("more open files");
         let (_folder, config) = cheap_config();
@@ -38,7 +38,7 @@ impl Site {
         Site { config, clients: Cell::new(0), _folder }
     }
 
-    /// A host that is held to this processor.
+    /// Starts a host that is pinned to this CPU.
     pub fn host_on(&self, processor: usize) -> Host {
         let host = Host::start(&self.config);
         let numbers = [processor.to_string(), host.service().process().to_string()];
@@ -49,15 +49,15 @@ impl Site {
         host
     }
 
-    /// The configuration of a new client of these hosts.
+    /// Enrols a new client of these hosts, and returns its configuration.
     pub fn client(&self, hosts: &[&Host]) -> PathBuf {
         enroll(hosts, &format!("web{}", self.clients.replace(self.clients.get() + 1)), &[])
     }
 }
 
-/// The processors that this process may use.
+/// Returns the CPUs that this process may use.
 pub fn processors() -> Vec<usize> {
-    // SAFETY: a set is plain data, and is as long as the call is told. Only places within it are read.
+    // SAFETY: the set is plain data, and the call is given its true size. Only indices within it are read.
     unsafe {
         let mut set: libc::cpu_set_t = std::mem::zeroed();
         assert_eq!(libc::sched_getaffinity(0, size_of_val(&set), &mut set), 0);
@@ -81,7 +81,7 @@ impl Signer {
         Signer { key: found.expect("a search")[0], module, session, mechanism }
     }
 
-    /// With the P-256 key, for a process that has no other signer, and so needs no copy of the library.
+    /// Creates a signer for the P-256 key, in a process that has no other signer and so needs no copy of the library.
     pub fn in_own_process(client: &Path) -> Signer {
         let module = Module::load();
         module.initialize(client).expect("C_Initialize");
@@ -96,7 +96,8 @@ impl Signer {
         assert_eq!(signed, CKR_OK);
     }
 
-    /// How many signatures so many threads begin in this time. Waits for the last ones.
+    /// Signs on `threads` threads for the given time, and returns the number of signatures. Those in progress at the
+    /// end are awaited and counted.
     pub fn count(&self, threads: usize, time: Duration) -> usize {
         let end = Instant::now() + time;
         let work = || {
@@ -111,7 +112,7 @@ impl Signer {
         })
     }
 
-    /// Signatures a second.
+    /// Measures signatures per second.
     pub fn rate(&self, threads: usize, time: Duration) -> f64 {
         let begun = Instant::now();
         self.count(threads, time) as f64 / begun.elapsed().as_secs_f64()

@@ -1,4 +1,4 @@
-//! Requests at a steady rate, over as many connections as KMS may keep.
+//! A load generator that sends requests at a steady rate, over as many connections as KMS may keep open.
 
 use pkcs11_tests::kms::{Proxy, Request};
 use std::io::{Read, Write};
@@ -9,20 +9,20 @@ const CONNECTIONS: u32 = 24;
 
 pub struct Load<'a> {
     pub proxy: &'a Proxy,
-    /// They take turns.
+    /// The requests to send, in rotation.
     pub requests: &'a [Request],
-    /// Requests a second on all connections.
+    /// The total requests per second over all connections.
     pub rate: u32,
 }
 
-/// How long each answer took.
+/// The latency of each response.
 pub struct Answers {
     pub service: Vec<Duration>,
-    /// The answers of a thread that only sends back what it gets. They show how fast this machine is.
+    /// The latencies of a plain TCP echo thread, as a baseline for this machine.
     pub echo: Vec<Duration>,
 }
 
-/// The moments at which one connection asks.
+/// The request schedule of one connection.
 #[derive(Clone, Copy)]
 struct Pace {
     begin: Instant,
@@ -31,14 +31,15 @@ struct Pace {
 }
 
 impl Pace {
-    /// Asks at each moment. A question whose moment passed while the answer before was awaited counts from that moment.
+    /// Sends a request at each scheduled time, and returns the latencies. A request that became due during the previous
+    /// one is timed from when it was due.
     fn keep(self, mut ask: impl FnMut()) -> Vec<Duration> {
         let mut answers = Vec::new();
         let mut due = self.begin;
         while due < self.end {
             let early = due.saturating_duration_since(Instant::now());
             std::thread::sleep(early);
-            // A thread that sleeps too long is no delay of the service's.
+            // Oversleeping in this thread does not count as the service's latency.
             let from = if early.is_zero() { due } else { Instant::now() };
             ask();
             answers.push(from.elapsed());

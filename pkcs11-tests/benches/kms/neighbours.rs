@@ -1,4 +1,5 @@
-//! Others who use the token meanwhile: a program that makes keys, and an officer who makes backups.
+//! Background load on the token during the KMS benchmark: a program that generates keys, and an officer who creates
+//! backups.
 
 use crate::keystore::vault::Vault;
 use cryptoki_sys::*;
@@ -14,7 +15,7 @@ pub struct Neighbours<'a> {
 }
 
 impl Neighbours<'_> {
-    /// Makes so many keys.
+    /// Logs in, and fills the token with `keys` keys.
     pub fn new(vault: &Vault, keys: usize) -> Neighbours<'_> {
         let module = Module::load();
         module.initialize(&vault.path("strongroom.toml")).expect("C_Initialize");
@@ -30,7 +31,7 @@ impl Neighbours<'_> {
         self.module.generate(self.session, CKM_AES_KEY_GEN, &template).expect("a key");
     }
 
-    /// Makes some 50 keys a second and one backup after the other until `work` ends.
+    /// Runs `f` while generating about 50 keys per second and creating one backup after another.
     pub fn beside<T>(&self, work: impl FnOnce() -> T) -> T {
         let is_over = AtomicBool::new(false);
         let until_then = |step: &dyn Fn(usize), pause: u64| {

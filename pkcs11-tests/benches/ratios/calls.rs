@@ -1,5 +1,5 @@
-//! What a call costs more than the raw primitive, for every mechanism that takes data with a secret key or without a key:
-//! 64 bytes, ours alone, in a process of its own, whose token allows triple DES.
+//! Measures the per-call overhead over the raw primitive, on 64 bytes, for every mechanism that processes data with a
+//! secret key or with none. Only our module is measured, in a separate process whose token allows triple DES.
 
 use crate::raw::{self, aead, cipher, digest, hmac, seal};
 use crate::{MORE, Operation, race, rustcrypto};
@@ -18,7 +18,7 @@ const SIZE: usize = 64;
 
 type Hash = unsafe extern "C" fn() -> *const aws::EVP_MD;
 
-/// A hash with the mechanisms that digest, make HMACs, and those of a chosen length.
+/// Each hash with its digest, HMAC and general-length HMAC mechanisms.
 const HASHES: [(Hash, [CK_MECHANISM_TYPE; 3]); 16] = [
     (aws::EVP_sha1, [CKM_SHA_1, CKM_SHA_1_HMAC, CKM_SHA_1_HMAC_GENERAL]),
     (aws::EVP_sha224, [CKM_SHA224, CKM_SHA224_HMAC, CKM_SHA224_HMAC_GENERAL]),
@@ -45,11 +45,11 @@ fn primitive(kind: CK_MECHANISM_TYPE) -> Option<Operation<'static>> {
         let (hash, digests) = (unsafe { hash() }, *digests == kind);
         let blake2 = (CKM_BLAKE2B_160..=CKM_BLAKE2B_512_KEY_GEN).contains(&kind);
         return Some(match (digests, blake2) {
-            // A block more gives the initial value of t.
+            // One extra block accounts for computing the initial value of SHA-512/t.
             (true, _) if kind == CKM_SHA512_T => digest(hash, SIZE + 128),
             (true, _) => digest(hash, SIZE),
             (false, false) => hmac(hash, SIZE),
-            // AWS-LC has no HMAC with BLAKE2b: as many blocks.
+            // AWS-LC has no HMAC with BLAKE2b, so hash the same number of blocks.
             (false, true) => digest(hash, 4 * SIZE),
         });
     }
@@ -65,10 +65,10 @@ fn primitive(kind: CK_MECHANISM_TYPE) -> Option<Operation<'static>> {
         CKM_AES_CFB1 => cipher(aws::EVP_aes_256_cfb1),
         CKM_AES_XTS => cipher(aws::EVP_aes_256_xts),
         CKM_DES3_ECB | CKM_DES3_CBC => rustcrypto::triple_des(SIZE),
-        // The padding is a block more, and so is what CMAC mixes into the last one.
+        // Padding adds a block, and so does the subkey that CMAC mixes into the last one.
         CKM_DES3_CBC_PAD | CKM_DES3_CMAC | CKM_DES3_CMAC_GENERAL => rustcrypto::triple_des(SIZE + 8),
         CKM_AES_GCM | CKM_AES_GMAC => seal(SIZE, aead(true)),
-        // It makes its IV.
+        // This mechanism also generates its IV.
         CLOUDHSM_AES_GCM => {
             let (mut seal, mut iv) = (seal(SIZE, aead(true)), [0; 12]);
             // SAFETY: the length is the array's own.
@@ -89,7 +89,7 @@ fn primitive(kind: CK_MECHANISM_TYPE) -> Option<Operation<'static>> {
     })
 }
 
-/// A key that does it.
+/// Generates a key that suits the mechanism.
 fn key(at: &Fixture, kind: CK_MECHANISM_TYPE) -> CK_OBJECT_HANDLE {
     let (maker, length) = match kind {
         CKM_CHACHA20 | CKM_CHACHA20_POLY1305 => (CKM_CHACHA20_KEY_GEN, None),
@@ -106,7 +106,7 @@ fn key(at: &Fixture, kind: CK_MECHANISM_TYPE) -> CK_OBJECT_HANDLE {
     at.module.generate(at.session, maker, &attributes).expect("a key")
 }
 
-/// Init and one-shot.
+/// Returns the operation through our module: the Init call and the single-part call.
 fn ours(at: &'static Fixture, kind: CK_MECHANISM_TYPE, flags: CK_FLAGS) -> Operation<'static> {
     let (module, session) = (&at.module, at.session);
     let mut with = if kind == CKM_AES_CCM { ccm(SIZE) } else { mechanism(kind) };
@@ -128,7 +128,7 @@ fn ours(at: &'static Fixture, kind: CK_MECHANISM_TYPE, flags: CK_FLAGS) -> Opera
     })
 }
 
-/// As the headers call it.
+/// Returns the mechanism's name in the C headers.
 fn name(kind: CK_MECHANISM_TYPE) -> String {
     let headers =
         [include_str!("../../../include/pkcs11.h"), include_str!("../../../include/strongroom.h")].concat();
@@ -138,7 +138,7 @@ fn name(kind: CK_MECHANISM_TYPE) -> String {
     names.find(|name| name.starts_with("CKM_")).unwrap_or_else(|| format!("{kind:#x}"))
 }
 
-/// Microseconds of the raw primitive and of ours.
+/// Measures the microseconds per operation of the raw primitive and of our module.
 fn times(at: &'static Fixture, kind: CK_MECHANISM_TYPE, quick: bool) -> Option<[f64; 2]> {
     let mut info = CK_MECHANISM_INFO::default();
     assert_eq!(call!(at.module, C_GetMechanismInfo, 0, kind, &mut info), CKR_OK);
@@ -146,7 +146,7 @@ fn times(at: &'static Fixture, kind: CK_MECHANISM_TYPE, quick: bool) -> Option<[
     Some([rates[0], rates[1]].map(|rate| 1e6 / rate.expect("a rate")))
 }
 
-/// The process: a line for each mechanism. False when one costs more than promised.
+/// The child process: prints a line for each mechanism. Returns false if any exceeds the overhead target.
 pub fn measure() -> bool {
     let (at, mut count, mut kept) = (loosened(), 0, true);
     assert_eq!(call!(at.module, C_GetMechanismList, 0, null_mut(), &mut count), CKR_OK);
@@ -155,7 +155,7 @@ pub fn measure() -> bool {
     println!("\nMicroseconds for 64 bytes:             raw    ours    more");
     for kind in kinds {
         let Some(mut found) = times(at, kind, true) else { continue };
-        // What looks slow in a short race has a long one.
+        // A mechanism that looks slow in the quick measurement is measured again at full length.
         if found[1] - found[0] > MORE {
             found = times(at, kind, false).expect("the same again");
         }
@@ -167,7 +167,7 @@ pub fn measure() -> bool {
     kept
 }
 
-/// Starts that process for the module at `path`.
+/// Runs the overhead measurement in a child process, for the module at `path`.
 pub fn calls(path: &str, broken: &mut Vec<String>) {
     let this = std::env::current_exe().expect("this program");
     let kept = Command::new(this).arg("--calls").env("STRONGROOM_MODULE", path).status().expect("a process");

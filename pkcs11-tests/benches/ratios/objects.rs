@@ -1,4 +1,5 @@
-//! What must stay flat with many objects, and what a new one costs.
+//! Measures how lookups and start-up scale with the number of objects (they must stay nearly constant), and the cost of
+//! creating a token key.
 
 use crate::subject::{PIN, Subject};
 use crate::task::Task;
@@ -12,11 +13,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
 const FEW: usize = 100;
-/// For peers; ours as many as it is asked for.
+/// The large key count for other modules. Ours uses the count from `--objects`.
 const SOME: usize = 10_000;
 const WRITERS: usize = 8;
 
-/// In microseconds.
+/// Runs `f`, and returns its duration in microseconds.
 fn timed(work: impl FnOnce()) -> f64 {
     let start = Instant::now();
     work();
@@ -30,21 +31,21 @@ fn median(mut times: Vec<f64>) -> f64 {
 
 /// Medians in microseconds.
 struct Times {
-    /// Find by label, of objects that this process has not looked at.
+    /// A search by label for an object that this process has not accessed yet.
     first: f64,
-    /// Find by label when it was looked at before.
+    /// A repeated search by label.
     again: f64,
     attributes: f64,
     /// The first encryption with a key after C_Initialize.
     used: f64,
     /// C_Initialize and C_OpenSession.
     start: f64,
-    /// All handles.
+    /// Listing all handles.
     list: f64,
 }
 
 impl Times {
-    /// With what each is promised to stay below, many over few.
+    /// Returns each measurement's name and time, and the target for its maximum ratio between many and few objects.
     fn rows(&self) -> [(&'static str, f64, f64); 5] {
         [
             ("find", self.again, 1.5),
@@ -69,19 +70,19 @@ fn four_attributes(subject: &Subject, key: CK_OBJECT_HANDLE) {
         .map(|(kind, room)| CK_ATTRIBUTE { type_: *kind, pValue: room.as_mut_ptr().cast(), ulValueLen: 64 })
         .collect();
     let code = call!(subject.module, C_GetAttributeValue, subject.session, key, list.as_mut_ptr(), 4);
-    // To Kryoptic a key that was made without a CKA_ID has none.
+    // In Kryoptic, a key that was created without a `CKA_ID` lacks that attribute.
     assert!(matches!(code, CKR_OK | CKR_ATTRIBUTE_TYPE_INVALID), "{}: {code:#x}", subject.name);
 }
 
-/// What was just written is on the disk, and the process a new one to the token: a million keys keep the machine busy
-/// for a while after they are made.
+/// Reinitialises the module and flushes recent writes to disk, because a million new keys keep the machine busy for a
+/// while.
 fn rest(subject: &mut Subject) {
     subject.restart(true);
-    // SAFETY: asks nothing of memory.
+    // SAFETY: `sync` has no preconditions.
     unsafe { libc::sync() };
 }
 
-/// Measures with the objects that are there.
+/// Measures all times on a token that holds `objects` keys.
 fn look(subject: &mut Subject, objects: usize) -> Times {
     let rounds = if objects > FEW && subject.name != "strongroom" { 15 } else { 101 };
     let numbers: Vec<usize> = (0..rounds).map(|round| (round * 7919 + 13) % objects).collect();
@@ -120,7 +121,7 @@ fn look(subject: &mut Subject, objects: usize) -> Times {
     Times { first, again, attributes, used, start, list }
 }
 
-/// Makes the keys from `have` to `wanted`, by many threads.
+/// Generates the keys numbered from `have` to `wanted`, with several threads for our module.
 fn fill(subject: &Subject, have: usize, wanted: usize) {
     let next = AtomicUsize::new(have);
     std::thread::scope(|scope| {
@@ -140,7 +141,8 @@ fn fill(subject: &Subject, have: usize, wanted: usize) {
     });
 }
 
-/// Few objects against `most`, of peers against some.
+/// Compares the times for few objects with those for many: `max_objects` for our module, and `PEER_KEY_COUNT` for the
+/// others.
 pub fn objects(subjects: &mut [Subject], most: usize, broken: &mut Vec<String>) {
     println!("\nAES keys on the token, median microseconds:");
     for (number, subject) in subjects.iter_mut().enumerate() {
@@ -173,7 +175,7 @@ pub fn objects(subjects: &mut [Subject], most: usize, broken: &mut Vec<String>) 
     }
 }
 
-/// A new token key beside one wait for the same disk, and by many threads beside one.
+/// Compares the creation of a token key with one fsync on the same disk, and its rate on many threads with that on one.
 pub fn durable(subject: &Subject, broken: &mut Vec<String>) {
     let mut file =
         File::create(std::env::temp_dir().join(format!("strongroom-bench-{}", std::process::id())))
@@ -198,7 +200,7 @@ pub fn durable(subject: &Subject, broken: &mut Vec<String>) {
     if key > wait + 300.0 {
         broken.push(format!("a new key: {:.0} microseconds more than the disk, promised 300", key - wait));
     }
-    // The threads share the wait for the disk, and nothing else.
+    // Concurrent threads share only the fsync, so the possible speed-up depends on its duration.
     let promised = if wait < 1000.0 { 1.8 } else { 3.0 };
     if over < promised {
         broken.push(format!("new keys by {WRITERS} threads: x{over:.2}, promised x{promised:.2}"));

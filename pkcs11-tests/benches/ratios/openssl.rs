@@ -1,4 +1,5 @@
-//! The system's OpenSSL by its EVP interface. Loaded as a module is, so that its names do not meet AWS-LC's.
+//! The OpenSSL baseline: the system's libcrypto, through its EVP interface. It is loaded dynamically, so that its
+//! symbols do not clash with AWS-LC's.
 
 use crate::Operation;
 use crate::operation::count_up;
@@ -13,7 +14,7 @@ const GET_TAG: c_int = 0x10;
 
 macro_rules! functions {
     ($($name:ident: fn($($argument:ty),*) -> $answer:ty;)*) => {
-        /// What is called of it.
+        /// The libcrypto functions that the benchmark calls.
         #[allow(non_snake_case)]
         pub struct Openssl {
             $($name: unsafe extern "C" fn($($argument),*) -> $answer,)*
@@ -21,7 +22,7 @@ macro_rules! functions {
         }
 
         impl Openssl {
-            /// Lives as long as the process.
+            /// Loads libcrypto, which then stays loaded for the life of the process.
             pub fn load() -> &'static Openssl {
                 // SAFETY: the functions have these types in OpenSSL 3.
                 let loaded = unsafe {
@@ -69,7 +70,7 @@ functions! {
 }
 
 impl Openssl {
-    /// `None`: not compared.
+    /// Returns the OpenSSL operation for a task, or `None` if the task is not compared.
     pub fn operation(&'static self, task: Task) -> Option<Operation<'static>> {
         Some(match task {
             Task::Sign(Pair::Ed25519) => self.ed25519(false),

@@ -1,4 +1,5 @@
-//! Each task as programs ask a module for it: Init and one-shot, or the one call that it is.
+//! Performs each benchmark task through PKCS#11, as an application would: an Init call and a single-part call, or just
+//! one call.
 
 use crate::Operation;
 use crate::subject::Subject;
@@ -10,7 +11,7 @@ use pkcs11_tests::params::{mechanism, with};
 use pkcs11_tests::{RW, call};
 use std::ptr::{addr_of_mut, null_mut};
 
-/// The next nonce of a 12-byte counter.
+/// Increments a 12-byte counter nonce.
 pub fn count_up(iv: &mut [u8; 12]) {
     let low = u64::from_le_bytes([iv[0], iv[1], iv[2], iv[3], iv[4], iv[5], iv[6], iv[7]]).wrapping_add(1);
     iv[..8].copy_from_slice(&low.to_le_bytes());
@@ -25,7 +26,8 @@ fn length(data: &[u8]) -> CK_ULONG {
 }
 
 impl Subject {
-    /// A key for the task, a session object or one on the token; `None`: it cannot.
+    /// Generates a key for the task, as a session object or a token object. Returns `None` if the module does not
+    /// support it.
     pub fn key(&self, task: Task, token: bool) -> Option<Keys> {
         let token = if token { vec![yes(CKA_TOKEN)] } else { Vec::new() };
         let secret = |kind, uses: &[CK_ATTRIBUTE_TYPE]| {
@@ -84,7 +86,7 @@ impl Subject {
         }
     }
 
-    /// The task on a session of the caller's; `None`: it cannot.
+    /// Returns the task as an operation on the caller's session, or `None` if the module does not support it.
     pub fn operation(&self, session: CK_SESSION_HANDLE, task: Task, key: Keys) -> Option<Operation<'_>> {
         let mut operation = match task {
             Task::Sign(pair) => self.sign(session, pair.mechanisms().1, key, pair.message()),
@@ -122,7 +124,7 @@ impl Subject {
     ) -> Operation<'_> {
         let (mut mechanism, mut signature) = (plain(kind), [0u8; 4096]);
         Box::new(move || {
-            // NSS takes nothing but the exact length for Ed25519; others take any room.
+            // For Ed25519, NSS accepts only a buffer of the exact length; others accept any that is large enough.
             let mut room = if kind == CKM_EDDSA { 64 } else { length(&signature) };
             let (input, size) = (data.as_mut_ptr(), length(&data));
             call!(self.module, C_SignInit, session, &mut mechanism, key.private) == CKR_OK
@@ -145,10 +147,10 @@ impl Subject {
         }))
     }
 
-    /// A secret that can be read, and is destroyed.
+    /// Returns an operation that derives a shared secret and destroys it.
     fn agree(&self, session: CK_SESSION_HANDLE, key: Keys) -> Option<Operation<'_>> {
         let point = self.module.attribute(session, key.public, CKA_EC_POINT).ok()?;
-        // An OCTET STRING around it, which not all take.
+        // Strips the OCTET STRING header, which not all modules accept.
         let mut mechanism = ecdh(CKM_ECDH1_DERIVE, CKD_NULL, b"", &point[2..]);
         let attributes = [
             number(CKA_CLASS, CKO_SECRET_KEY),
@@ -186,7 +188,7 @@ impl Subject {
         }))
     }
 
-    /// A secret that is destroyed.
+    /// Returns an operation that decapsulates a secret and destroys it.
     fn decapsulate(&self, session: CK_SESSION_HANDLE, key: Keys) -> Option<Operation<'_>> {
         let attributes = [number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, CKK_GENERIC_SECRET)];
         let (sealed, _) = self.module.encapsulate(session, key.public, &attributes).ok()?;
@@ -196,7 +198,7 @@ impl Subject {
         }))
     }
 
-    /// A key that is destroyed.
+    /// Returns an operation that derives a key and destroys it.
     fn derive(&self, session: CK_SESSION_HANDLE, key: Keys, mut by: CK_MECHANISM) -> Operation<'_> {
         let attributes =
             [number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, CKK_AES), number(CKA_VALUE_LEN, 32)];
@@ -208,7 +210,7 @@ impl Subject {
         })
     }
 
-    /// A key that is destroyed.
+    /// Returns an operation that unwraps a key and destroys it.
     fn unwrap(
         &self,
         session: CK_SESSION_HANDLE,

@@ -1,4 +1,4 @@
-//! What people wait for: logins, a list of many users, a key that someone else shares.
+//! Account benchmarks: login latency, listing many users, and signing with a key that another user shares.
 
 use crate::subject::{OTHER, PIN, SO_PIN, Subject};
 use crate::task::{Pair, Task};
@@ -12,7 +12,7 @@ use std::time::Instant;
 
 const USERS: usize = 2_000;
 
-/// In milliseconds of this thread's processor time: the first C_Login of a process, and the next ones.
+/// Measures a process's first `C_Login` and its later ones, in milliseconds of thread CPU time.
 pub fn logins(modules: &mut [Subject], broken: &mut Vec<String>) {
     println!("\nC_Login, milliseconds: the first of a process (best of 5), again (median)");
     for (number, module) in modules.iter_mut().enumerate() {
@@ -43,7 +43,7 @@ pub fn logins(modules: &mut [Subject], broken: &mut Vec<String>) {
     }
 }
 
-/// The command, as the bench's own officer.
+/// Builds a `strongroom` command with the benchmark's passwords.
 fn strongroom(tool: &Path, arguments: &[&str]) -> Command {
     let text = |pin: &[u8]| String::from_utf8(pin.to_vec()).expect("text");
     let mut command = Command::new(tool);
@@ -52,12 +52,12 @@ fn strongroom(tool: &Path, arguments: &[&str]) -> Command {
     command
 }
 
-/// `strongroom user list` of many users, as a whole process. Listing is linear (a unit test says so): for
-/// ten thousand users the promise is a second.
+/// Measures a whole `strongroom user list` process with many users. Listing is linear (a unit test checks that), and
+/// the target is one second for ten thousand users.
 pub fn listing(tool: &Path, broken: &mut Vec<String>) {
     let folder = tempfile::tempdir().expect("temporary folder");
     let config = folder.path().join("config.toml");
-    // As cheap as passwords may be: there are many to make.
+    // The cheapest allowed KDF parameters, because there are many users to create.
     let text = "[[slot]]\npath = \"token.db\"\n[slot.kdf]\nmemory_kib = 8192\npasses = 1\n";
     std::fs::write(&config, text).expect("configuration");
     let config = config.to_str().expect("path");
@@ -87,7 +87,7 @@ pub fn listing(tool: &Path, broken: &mut Vec<String>) {
     }
 }
 
-/// P-256 signatures by one user, with a key of his own and with one that another shares with him.
+/// Compares one user's P-256 signing rate with their own key and with a key that another user shares with them.
 pub fn sharing(module: &mut Subject, tool: &Path, broken: &mut Vec<String>) {
     let made = strongroom(tool, &["user", "create", OTHER]).output().expect("strongroom");
     assert!(made.status.success(), "{made:?}");

@@ -1,4 +1,4 @@
-//! The limit: AWS-LC called in a loop, without PKCS#11, with keys that are set up.
+//! The upper bound for throughput: AWS-LC called directly in a loop, without PKCS#11, with keys prepared in advance.
 
 use crate::Operation;
 use crate::operation::count_up;
@@ -101,7 +101,7 @@ fn ed25519(verify: bool) -> Operation<'static> {
     }
 }
 
-/// Over a message representative that is there already.
+/// ML-DSA over a precomputed message representative.
 fn ml_dsa(verify: bool) -> Operation<'static> {
     let (seed, representative, mut signature) = ([7u8; 32], [7u8; 64], vec![0u8; 3309]);
     // SAFETY: as in `rsa`.
@@ -125,7 +125,7 @@ fn ml_dsa(verify: bool) -> Operation<'static> {
     }
 }
 
-/// From a point as it comes over the wire.
+/// ECDH on P-256, including decoding the peer's point.
 fn agree() -> Operation<'static> {
     let (mut point, mut shared) = ([0u8; 65], [0u8; 32]);
     // SAFETY: as in `rsa`.
@@ -188,7 +188,7 @@ fn decapsulate() -> Operation<'static> {
     }
 }
 
-/// RFC 3394.
+/// AES key wrap (RFC 3394).
 pub fn wrap_key(size: usize) -> Operation<'static> {
     let mut key: Box<aws::AES_KEY> = Box::default();
     let (inner, mut out) = (vec![5u8; size], vec![0u8; size + 8]);
@@ -201,7 +201,7 @@ pub fn wrap_key(size: usize) -> Operation<'static> {
     }
 }
 
-/// RFC 5649.
+/// AES key wrap with padding (RFC 5649).
 fn wrap_key_padded() -> Operation<'static> {
     let mut key: Box<aws::AES_KEY> = Box::default();
     let (inner, mut out) = ([5u8; 32], [0u8; 40]);
@@ -273,9 +273,9 @@ pub fn seal(size: usize, kind: *const aws::EVP_AEAD) -> Operation<'static> {
     }
 }
 
-/// With a new IV for each message.
+/// Encryption that sets the IV again for each message.
 pub fn cipher(kind: *const aws::EVP_CIPHER, size: usize) -> Operation<'static> {
-    // Two unlike halves, as XTS wants them.
+    // XTS requires the two halves of the key to differ.
     let key: [u8; 64] = std::array::from_fn(|place| place as u8);
     let (iv, plain, mut sealed) = ([7u8; 16], vec![5u8; size], vec![0u8; size + 16]);
     // SAFETY: as in `rsa`.
@@ -290,7 +290,7 @@ pub fn cipher(kind: *const aws::EVP_CIPHER, size: usize) -> Operation<'static> {
     }
 }
 
-/// AES-256-CCM, whose context knows how much data comes.
+/// AES-256-CCM, which needs the data length in advance.
 pub fn ccm(size: usize) -> Operation<'static> {
     let (key, iv, plain, mut sealed) = ([1u8; 32], [7u8; 12], vec![5u8; size], vec![0u8; size]);
     // SAFETY: as in `rsa`.
@@ -348,7 +348,7 @@ pub fn hmac(kind: *const aws::EVP_MD, size: usize) -> Operation<'static> {
     }
 }
 
-/// With AES-256.
+/// CMAC with AES-256.
 pub fn cmac(size: usize) -> Operation<'static> {
     let (key, data, mut mac) = ([1u8; 32], vec![5u8; size], [0u8; 16]);
     // SAFETY: as in `rsa`.

@@ -1,22 +1,22 @@
-//! What came out: lines for people while it runs, then JSON and a picture.
+//! The benchmark's results: a table printed while it runs, then JSON and an SVG chart.
 
 use serde_json::{Map, Value, json};
 use std::fmt::Write;
 
-/// Operations per second by each subject; `None`: it cannot.
+/// One benchmark's operations per second for each subject; `None` where it is unsupported.
 pub struct Line {
     pub name: &'static str,
-    /// Of raw; 0: none.
+    /// The target for our rate, as a fraction of the raw rate; 0 for no target.
     pub promise: f64,
-    /// Ours with a key of the token; the rates are with keys of the session.
+    /// Our rate with a token key. `rates` are measured with session keys.
     pub stored: Option<f64>,
     pub rates: Vec<Option<f64>>,
 }
 
-/// How many subjects at the beginning are no modules.
+/// The number of leading subjects that are crypto libraries, not PKCS#11 modules.
 pub const RAW: usize = 3;
 
-/// All of a run.
+/// All results of one run.
 pub struct Report {
     pub subjects: Vec<String>,
     pub lines: Vec<Line>,
@@ -36,17 +36,17 @@ impl Line {
         self.rates[RAW]
     }
 
-    /// Ours divided by another one's.
+    /// Returns our rate divided by that of another subject.
     pub fn over(&self, other: usize) -> Option<f64> {
         Some(self.ours()? / self.rates[other]?)
     }
 
-    /// Microseconds that one operation costs more than the raw one.
+    /// Returns our overhead per operation over the raw primitive, in microseconds.
     pub fn more(&self) -> Option<f64> {
         Some(1e6 / self.ours()? - 1e6 / self.rates[0]?)
     }
 
-    /// The fastest peer on this line.
+    /// Returns the rate of the fastest other module.
     pub fn best_peer(&self) -> Option<f64> {
         self.rates[RAW + 1..].iter().flatten().copied().reduce(f64::max)
     }
@@ -84,7 +84,8 @@ impl Report {
         serde_json::to_string_pretty(&report).expect("JSON") + "\n"
     }
 
-    /// For each line with a promise the modules as parts of raw AWS-LC, which is the right edge.
+    /// Draws an SVG bar chart. For each benchmark with a target, it shows each module's rate as a fraction of raw
+    /// AWS-LC's, which is the right edge.
     pub fn picture(&self) -> String {
         const LEFT: usize = 190;
         const WIDTH: f64 = 480.0;

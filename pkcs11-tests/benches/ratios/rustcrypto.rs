@@ -1,4 +1,4 @@
-//! RustCrypto in a loop.
+//! The RustCrypto baseline: its crates, called directly in a loop.
 
 use crate::Operation;
 use crate::task::{Pair, Task};
@@ -8,7 +8,7 @@ use ed25519_dalek::Signer;
 use hmac::{KeyInit, Mac};
 use sha2::Digest;
 
-/// `None`: not compared.
+/// Returns the RustCrypto operation for a task, or `None` if the task is not compared.
 pub fn operation(task: Task) -> Option<Operation<'static>> {
     let scalar = [7u8; 48];
     Some(match task {
@@ -51,7 +51,7 @@ pub fn operation(task: Task) -> Option<Operation<'static>> {
     })
 }
 
-/// Triple DES, which we take from here in every build.
+/// The baseline for triple DES, for which Strongroom uses RustCrypto in every build.
 pub fn triple_des(size: usize) -> Operation<'static> {
     let key: [u8; 24] = std::array::from_fn(|place| place as u8);
     let (cipher, mut data) = (des::TdesEde3::new(&key.into()), vec![5u8; size]);

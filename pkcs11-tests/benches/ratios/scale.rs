@@ -1,4 +1,4 @@
-//! What grows with the processors: many threads, many processes.
+//! Measures how signing throughput scales with threads and with processes.
 
 use crate::subject::Subject;
 use crate::task::{Pair, Task};
@@ -14,7 +14,7 @@ const ROUNDS: usize = 5;
 /// Label of the key that all processes use.
 pub const KEY: &str = "for all processes";
 
-/// P-256 signatures per second by so many threads, each with a session of its own, one key.
+/// Measures P-256 signatures per second on `threads` threads, which share one key and have a session each.
 fn signing_rate(subject: &Subject, key: Keys, threads: usize) -> f64 {
     let (stop, total) = (AtomicBool::new(false), AtomicU64::new(0));
     let start = Instant::now();
@@ -63,8 +63,8 @@ pub fn threads(subjects: &[Subject], broken: &mut Vec<String>) {
     }
 }
 
-/// One of many processes on the same store: signs for a while, by as many threads as the variable `THREADS` says, and
-/// prints how often.
+/// A worker process on the shared token: signs for a while on as many threads as the variable `THREADS` says, and
+/// prints its rate.
 pub fn worker(path: &str) {
     let threads = std::env::var("THREADS").map_or(1, |threads| threads.parse().expect("a number"));
     let subject = Subject::join("strongroom", path);
@@ -72,7 +72,7 @@ pub fn worker(path: &str) {
     println!("{:.0}", signing_rate(&subject, Keys { public: 0, private }, threads));
 }
 
-/// Our module in 1, 2 and 4 processes on one store.
+/// Measures our module in 1, 2 and 4 processes on one token.
 pub fn processes(ours: &Subject, path: &str, broken: &mut Vec<String>) {
     let key = ours.shared_key(None, KEY);
     let rate = |count: usize| -> f64 {

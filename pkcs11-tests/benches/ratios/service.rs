@@ -1,4 +1,5 @@
-//! Keys in another process: `strongroom serve`, by our own library and by p11-kit's client, beside p11-kit's own server.
+//! Measures signing through a service: `strongroom serve` with our own client library and with p11-kit's, compared with
+//! p11-kit's server.
 
 use crate::scale::KEY;
 use crate::subject::Subject;
@@ -9,10 +10,10 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 const ROUNDS: usize = 5;
-/// Connections that do nothing.
+/// The number of idle connections for the memory measurement.
 const IDLE: usize = 1000;
 
-/// A process that ends with this value.
+/// A server process, which is killed on drop.
 pub struct Server(Child);
 
 impl Server {
@@ -29,7 +30,7 @@ impl Server {
     }
 }
 
-/// Our service, with its socket in this folder, and the configuration of a program that uses it.
+/// Starts our service with its socket in this directory. Returns it, and a client configuration for it.
 pub fn serve(module: &Path, folder: &Path) -> (Server, PathBuf) {
     let (socket, config) = (folder.join("ours"), folder.join("client.toml"));
     std::fs::write(&config, format!("[[slot]]\nservice = \"unix:{}\"\n", socket.display()))
@@ -45,7 +46,7 @@ impl Drop for Server {
     }
 }
 
-/// Signatures a second of a process that loads this module, with this variable.
+/// Measures the signatures per second of a process that loads this module, with this environment variable set.
 fn rate(module: &Path, variable: Option<(&str, String)>, threads: usize) -> f64 {
     let one = || {
         let mut worker = Command::new(std::env::current_exe().expect("this program"));
@@ -56,14 +57,14 @@ fn rate(module: &Path, variable: Option<(&str, String)>, threads: usize) -> f64 
     (0..ROUNDS).map(|_| one()).fold(0.0, f64::max)
 }
 
-/// The memory of a process that is its own, in KiB.
+/// Returns a process's anonymous resident memory, in KiB.
 fn memory(process: u32) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{process}/status")).expect("status");
     let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).expect("RssAnon");
     line.trim().trim_end_matches(" kB").parse().expect("a number")
 }
 
-/// How much more memory the service has with many connections that only greeted it.
+/// Measures how much the service's memory grows, in KiB, with many connections that have only sent their greeting.
 fn idle(socket: &Path, process: u32) -> u64 {
     let before = memory(process);
     let connections: Vec<UnixStream> = (0..IDLE)
@@ -79,7 +80,8 @@ fn idle(socket: &Path, process: u32) -> u64 {
     more
 }
 
-/// How often a second 256 bytes go to another thread and back over a socket: what the system takes for a call.
+/// Measures the round trips per second of 256 bytes to another thread over a socket, which is the OS's minimum cost for
+/// a call.
 fn echo() -> f64 {
     let (mut near, mut far) = UnixStream::pair().expect("a pair");
     std::thread::spawn(move || {

@@ -1,4 +1,4 @@
-//! A PKCS#11 module under measurement: set up, logged in, and found again by a new C_Initialize.
+//! A PKCS#11 module under benchmark, with helpers to set up its token, log in, and reinitialise it.
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{Attribute, Pair as Keys, SHARED_WITH, bytes, number, yes};
@@ -8,7 +8,7 @@ use std::ptr::{addr_of_mut, null_mut};
 
 pub const SO_PIN: &[u8] = b"12345678";
 pub const PIN: &[u8] = b"87654321";
-/// Another user's name.
+/// The name of a second user.
 pub const OTHER: &str = "other";
 
 pub struct Subject {
@@ -18,7 +18,8 @@ pub struct Subject {
     pub session: CK_SESSION_HANDLE,
 }
 
-/// NSS reads its parameters where the standard has `pReserved`, and one field more.
+/// `CK_C_INITIALIZE_ARGS` as NSS defines it: its parameters are where the standard has `pReserved`, and one more field
+/// follows.
 #[repr(C)]
 struct Arguments {
     standard: CK_C_INITIALIZE_ARGS,
@@ -26,8 +27,9 @@ struct Arguments {
 }
 
 impl Subject {
-    /// Loads and initialises it, makes a token in the first slot, opens a session and logs in. Its own configuration
-    /// comes from the environment that `ci/bench` prepared. With `BENCH_PIN` a stranger's token stays as it is.
+    /// Loads and initialises a module, creates a token in its first slot, opens a session and logs in. The module's
+    /// configuration comes from the environment that `ci/bench` prepared. With `BENCH_PIN`, another vendor's existing
+    /// token is used as it is.
     pub fn load(name: &str, path: &str) -> Subject {
         let own = std::env::var("BENCH_PIN").ok().filter(|_| name != "strongroom");
         let mut subject = Self::initialized(name, path);
@@ -58,7 +60,7 @@ impl Subject {
     fn make_token(&mut self) {
         let mut label = [b' '; 32];
         label[..5].copy_from_slice(b"bench");
-        // The passwords that officers have before: of NSS none, and its token is there.
+        // The initial officer PINs. NSS has none, and its token already exists.
         let officer: &[u8] = match &self.name[..] {
             "nss" => b"",
             "opencryptoki" => b"87654321",
@@ -79,7 +81,7 @@ impl Subject {
             said("C_InitPIN", self.module.init_pin(self.session, PIN));
             return self.log_out();
         }
-        // Who was given a password there changes it first.
+        // openCryptoki requires an initial PIN to be changed before use.
         said("C_SetPIN", self.module.set_pin(self.session, officer, SO_PIN));
         said("C_InitPIN", self.module.init_pin(self.session, SO_PIN));
         self.log_out();
@@ -91,11 +93,11 @@ impl Subject {
     fn first_slot(&self) -> CK_SLOT_ID {
         let (mut slots, mut count) = ([0; 16], 16);
         assert_eq!(call!(self.module, C_GetSlotList, CK_TRUE, slots.as_mut_ptr(), &mut count), CKR_OK);
-        // The first one of NSS has no keys that stay.
+        // NSS's first slot has no persistent keys.
         if self.name == "nss" { slots[1] } else { slots[0] }
     }
 
-    /// For many threads: SoftHSM2 takes no lock at all when it is given no arguments.
+    /// Initialises with OS locking, because SoftHSM2 takes no locks at all if it is given no arguments.
     fn initialize(&self) {
         let standard = CK_C_INITIALIZE_ARGS { flags: CKF_OS_LOCKING_OK, ..Default::default() };
         let mut arguments = Arguments { standard, more: null_mut() };
@@ -133,7 +135,7 @@ impl Subject {
         assert_eq!(call!(self.module, C_Logout, self.session), CKR_OK, "{}: C_Logout", self.name);
     }
 
-    /// C_Finalize, C_Initialize, C_OpenSession, C_Login: the module as a new process finds it.
+    /// Finalises and reinitialises the module, opens a session and optionally logs in, to simulate a new process.
     pub fn restart(&mut self, log_in: bool) {
         self.finalize();
         self.initialize_and_open();
@@ -148,12 +150,12 @@ impl Subject {
 
     pub fn initialize_and_open(&mut self) {
         self.initialize();
-        // SoftHSM2's slot numbers move.
+        // SoftHSM2's slot IDs change.
         self.slot = self.first_slot();
         self.open();
     }
 
-    /// An AES key on the token.
+    /// Generates an AES token key.
     pub fn token_key(&self, session: CK_SESSION_HANDLE, label: &str) {
         let attributes =
             [number(CKA_VALUE_LEN, 32), yes(CKA_ENCRYPT), yes(CKA_TOKEN), bytes(CKA_LABEL, label.as_bytes())];
@@ -161,7 +163,8 @@ impl Subject {
         made.unwrap_or_else(|e| panic!("{}: token key: {e:#x}", self.name));
     }
 
-    /// A P-256 pair that signs, its private half on the token and shared with somebody (ours only).
+    /// Generates a P-256 signing pair. The private key is a token object, optionally shared with another user (our
+    /// module only).
     pub fn shared_key(&self, with: Option<&str>, label: &str) -> Keys {
         let mut private = vec![yes(CKA_TOKEN), yes(CKA_SIGN), bytes(CKA_LABEL, label.as_bytes())];
         private.extend(with.map(|name| bytes(SHARED_WITH, name.as_bytes())));
@@ -169,7 +172,7 @@ impl Subject {
         self.module.generate_pair(self.session, CKM_EC_KEY_PAIR_GEN, &public, &private).expect(label)
     }
 
-    /// The objects of a label and class.
+    /// Finds the objects with this label and class.
     pub fn labelled(&self, label: &str, class: CK_OBJECT_CLASS) -> Vec<CK_OBJECT_HANDLE> {
         let template = [bytes(CKA_LABEL, label.as_bytes()), number(CKA_CLASS, class)];
         self.module.find(self.session, &template).expect("a search")

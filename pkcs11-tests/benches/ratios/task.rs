@@ -1,4 +1,4 @@
-//! What is measured, and which mechanism that is.
+//! The benchmark tasks, and the mechanisms and inputs that they use.
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::P256;
@@ -12,7 +12,7 @@ pub enum Pair {
     MlDsa65,
 }
 
-/// With the number of bytes that go in.
+/// An operation to measure. A `usize` is the length of its data in bytes.
 #[derive(Clone, Copy, PartialEq)]
 pub enum Task {
     Sign(Pair),
@@ -28,7 +28,7 @@ pub enum Task {
     WrapKey(CK_MECHANISM_TYPE),
     /// Unwraps such a key into a session key, by the same mechanisms.
     UnwrapKey(CK_MECHANISM_TYPE),
-    /// An AES key of 32 bytes from a secret of 48, by HKDF or SP 800-108 with SHA-256.
+    /// Derives a 32-byte AES key from a 48-byte secret, by HKDF or SP 800-108 with SHA-256.
     Derive(CK_MECHANISM_TYPE),
     /// AES-256-GCM.
     Encrypt(usize),
@@ -45,7 +45,7 @@ pub enum Task {
 pub const P384: &[u8] = b"\x06\x05\x2b\x81\x04\x00\x22";
 
 impl Pair {
-    /// What makes it and what signs with it.
+    /// Returns the key generation mechanism and the signing mechanism.
     pub fn mechanisms(self) -> (CK_MECHANISM_TYPE, CK_MECHANISM_TYPE) {
         match self {
             Pair::Rsa(_) => (CKM_RSA_PKCS_KEY_PAIR_GEN, CKM_RSA_PKCS),
@@ -55,7 +55,7 @@ impl Pair {
         }
     }
 
-    /// CKA_EC_PARAMS of a curve, in the forms that modules take: SoftHSM2 and Kryoptic want Ed25519's name.
+    /// Returns the `CKA_EC_PARAMS` encodings to try for the curve. SoftHSM2 and Kryoptic need Ed25519 by name.
     pub fn curves(self) -> &'static [&'static [u8]] {
         match self {
             Pair::P256 => &[P256],
@@ -65,7 +65,7 @@ impl Pair {
         }
     }
 
-    /// What is signed: a digest as the mechanism wants it.
+    /// Returns the data to sign: a digest in the form that the mechanism expects.
     pub fn message(self) -> Vec<u8> {
         let sha256 = b"\x30\x31\x30\x0d\x06\x09\x60\x86\x48\x01\x65\x03\x04\x02\x01\x05\x00\x04\x20";
         match self {

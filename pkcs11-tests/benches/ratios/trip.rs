@@ -1,4 +1,5 @@
-//! The processor time of a call that a service answers, of both processes together, beside that of a bare echo.
+//! Measures the CPU time of a round trip to a service, in both processes together, and compares it with a plain socket
+//! echo.
 
 use crate::scale::KEY;
 use crate::service::serve;
@@ -15,21 +16,22 @@ use std::time::Duration;
 
 const ROUNDS: usize = 15;
 const CALLS: usize = 4000;
-/// What is called, the bytes of its messages there and back, and the most echoes that we promise (infinity: none). A
-/// signature takes longer in the service for another reason, too: the processor did something else in between.
+/// The calls to measure: name, task, request and response sizes in bytes, and the target for the overhead as a multiple
+/// of an echo (infinity for no target). A signature also takes longer in the service because the CPU does other work
+/// between calls.
 const WORK: [(&str, Task, [usize; 2], f64); 2] = [
     ("C_GenerateRandom", Task::Random(32), [82, 60], 1.4),
     ("P-256 sign", Task::Sign(Pair::P256), [280, 128], f64::INFINITY),
 ];
 
-/// A process that does what it is told, and tells when that is done.
+/// A child process that runs a batch of calls on request, and reports when it is done.
 struct Worker {
     child: Child,
     words: ChildStdin,
     answers: BufReader<ChildStdout>,
 }
 
-/// What [`Worker`] runs: `CALLS` calls of the task whose number it is told.
+/// The main loop of a [`Worker`]: reads the index of a task, and calls it `CALLS_PER_PASS` times.
 pub fn worker(path: &str) {
     let subject = Subject::join("strongroom", path);
     let private = subject.labelled(KEY, CKO_PRIVATE_KEY)[0];
@@ -45,7 +47,8 @@ pub fn worker(path: &str) {
     }
 }
 
-/// Reads and writes so many bytes over standard input, until that ends.
+/// The echo process: reads requests and writes responses of the given lengths on standard input, a socket, until it
+/// closes.
 pub fn echo(lengths: &str) {
     let mut stream =
         UnixStream::from(std::os::fd::AsFd::as_fd(&std::io::stdin()).try_clone_to_owned().expect("a socket"));
@@ -54,10 +57,10 @@ pub fn echo(lengths: &str) {
     while stream.read_exact(&mut ask).is_ok() && stream.write_all(&answer).is_ok() {}
 }
 
-/// The processor time that a process used until now.
+/// Returns the CPU time that a process has used so far.
 fn used(process: u32) -> Duration {
     let (mut clock, mut time) = (0, libc::timespec { tv_sec: 0, tv_nsec: 0 });
-    // SAFETY: both write to the places that they are given.
+    // SAFETY: both calls write only to the variables that they are given.
     let failed = unsafe {
         libc::clock_getcpuclockid(process as i32, &mut clock) != 0
             || libc::clock_gettime(clock, &mut time) != 0
@@ -81,7 +84,7 @@ impl Worker {
         assert_ne!(self.answers.read_line(&mut String::new()).expect("an answer"), 0, "the worker ended");
     }
 
-    /// The processor time of one call, with that of the service.
+    /// Runs one batch, and returns the CPU seconds per call, including the service's.
     fn pass(&mut self, work: usize, service: Option<u32>) -> f64 {
         let all = [Some(self.child.id()), service];
         let now = || all.iter().flatten().map(|process| used(*process)).sum::<Duration>();
@@ -99,7 +102,7 @@ impl Drop for Worker {
     }
 }
 
-/// The processor time of one message and its answer between two processes that do nothing else.
+/// Measures the CPU seconds of one request and response between two processes that do nothing else.
 fn bare([ask, answer]: [usize; 2]) -> f64 {
     let (mut near, far) = UnixStream::pair().expect("a pair");
     let mut other = Command::new(std::env::current_exe().expect("this program"));
