@@ -1,5 +1,5 @@
-//! Tests how an officer sets `CKA_TRUSTED` on a user's private key object, which the officer cannot see and must name
-//! by its ID: what the flag permits in a running program, what it does not, and how long it lasts.
+//! Tests how an officer sets `CKA_TRUSTED` on a key that only its user can see, by naming the key's ID: what the flag
+//! permits in a running program, what it does not, and how long it lasts.
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{Attribute, bytes, number, set, yes};
