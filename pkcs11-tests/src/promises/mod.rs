@@ -4,7 +4,7 @@
 //! * `model` is the reference model, with `statements` for restrictions set concurrently on several hosts, and `rules`
 //!   for the rules that a test can disable.
 //! * `commands` has the owners' commands, and `user` the operations that every user attempts after each command.
-//! * `driver` runs the real tokens, and `site` provides their location and clock.
+//! * `driver` runs the real tokens, and `environment` provides their location and clock.
 //! * `search` finds the shortest sequence that shows a mismatch.
 //!
 //! `invariants` covers what this model does not predict: certificates, every kind of restore, account locks and AWS
