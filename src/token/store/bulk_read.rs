@@ -1,7 +1,8 @@
-//! Reads many records at once. Each is checked like one that is read alone, but what they share is checked once.
+//! Bulk reads of records. Each record gets the same integrity checks as in a single read, but checks that records have
+//! in common run only once.
 //!
-//! A record that is read alone is compared with its whole bucket of the state digest. Among 100,000 records a bucket
-//! has 24 of them. If a list did this for each record, its time would grow faster than the token.
+//! A single read verifies the record's whole bucket of the state digest. With 100,000 records, a bucket holds 24.
+//! Repeating that for each record would make the cost of a listing grow faster than the number of records.
 
 use super::rows::{keys_of, terms_of};
 use super::search::select_with_row;
@@ -9,16 +10,16 @@ use super::{Id, Kind, ReadRecords, RecordRow, RowId, Store, digest};
 use rusqlite::Connection;
 use strongroom_base::error::{Error, Result};
 
-/// How many records are read in one transaction. A deletion waits for readers, and should not have to wait for a whole
-/// list.
+/// Number of records read per transaction. A deletion waits for readers, and should not have to wait for a whole
+/// listing.
 const AT_ONCE: usize = 1000;
 
 /// The result of reading one record.
 type Loaded = Result<Option<(RecordRow, RowId)>>;
 
 impl Store {
-    /// Passes the records of a kind with these ids to `take`, in the order of their buckets: `None` for one that is not
-    /// there, `DeviceError` for one that was altered, as [`Store::load`] does.
+    /// Loads the records with these ids and passes each to `visit`, in bucket order. As with [`Store::load`], a missing
+    /// record yields `None` and a tampered one `DeviceError`.
     pub fn load_many(
         &self,
         kind: Kind,
@@ -28,10 +29,10 @@ impl Store {
         ids.sort_unstable_by_key(|id| (digest::bucket(*id), id.0));
         let mut checked = None;
         for some in ids.chunks(AT_ONCE) {
-            // `take` may read the file, too: it is called after the transaction.
+            // `visit` may also read the file, so it is called after the transaction ends.
             let rows = self.read(|connection| {
                 self.check_root(connection)?;
-                // Others may have written since the last transaction.
+                // Other connections may have written since the last transaction.
                 checked = None;
                 let row = |id: &Id| self.one_of_many(connection, kind, *id, &mut checked);
                 Ok(some.iter().map(row).collect::<Vec<_>>())
@@ -41,7 +42,7 @@ impl Store {
         Ok(())
     }
 
-    /// `checked`: the bucket that was compared last, and whether it was whole.
+    /// Loads and verifies one record. `checked` caches the most recently verified bucket and the result of that check.
     fn one_of_many(
         &self,
         connection: &Connection,
@@ -75,7 +76,7 @@ impl Store {
     }
 }
 
-/// For lists: leaves out a record that was altered, while any other error ends the list.
+/// Maps a tampered record (`DeviceError`) to `None`, so that listings skip it. Other errors are passed on.
 pub fn unless_altered<T>(row: Result<Option<T>>) -> Result<Option<T>> {
     match row {
         Err(Error::DeviceError) => Ok(None),

@@ -1,8 +1,8 @@
-//! What happens while another process writes to the token's file: how long a change waits for it, and which process it
-//! is.
+//! Busy timeout for the token file's write lock, and identification of the process that holds the lock.
 //!
-//! One process writes at a time. One that is stopped in the middle (SIGSTOP, a debugger, a frozen container) keeps the
-//! others out for as long as it is stopped. So a change gives up after ten seconds, and its error names that process.
+//! Only one process can write at a time. A writer that is stopped mid-transaction (SIGSTOP, a debugger, a frozen
+//! container) blocks all others for as long as it is stopped. A write therefore times out after ten seconds, with an
+//! error that names the blocking process.
 
 use super::connection::sql;
 use rusqlite::{Connection, ErrorCode};
@@ -12,26 +12,26 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 use strongroom_base::error::Error;
 
-/// How long a change waits.
+/// How long a write waits for the lock by default.
 const USUAL: Duration = Duration::from_secs(10);
-/// How long a change waits that can as well be made later.
+/// The busy timeout for writes that can be postponed.
 const BRIEF: Duration = Duration::from_secs(1);
 
 thread_local! {
-    // Without a destructor: threads may end in any order with this library.
+    // No destructors: a thread may exit before or after this library is unloaded.
     static PATIENCE: Cell<Duration> = const { Cell::new(USUAL) };
     static SINCE: Cell<Option<Instant>> = const { Cell::new(None) };
 }
 
-/// Whether this thread has waited long enough for a lock, at which it has looked this many times. Goes by the clock,
-/// because on a busy machine a look takes longer.
+/// Returns whether this thread's wait for a lock has timed out. `attempts` is the number of polls so far; 0 starts a
+/// new wait. Measures elapsed time, because polls take longer on a loaded machine.
 pub fn gives_up(looks: i32) -> bool {
     let since = SINCE.get().filter(|_| looks > 0).unwrap_or_else(Instant::now);
     SINCE.set(Some(since));
     since.elapsed() >= PATIENCE.get()
 }
 
-/// Runs a change that can as well be made later: it waits for other processes for one second, not for ten.
+/// Runs a write that can be postponed, with a busy timeout of one second instead of ten.
 pub fn briefly<T>(change: impl FnOnce() -> T) -> T {
     struct Before(Duration);
     impl Drop for Before {
@@ -43,7 +43,8 @@ pub fn briefly<T>(change: impl FnOnce() -> T) -> T {
     change()
 }
 
-/// An error at a transaction's begin as one of ours: `FunctionFailed` names the process that holds the file.
+/// Converts an error from starting a transaction. `SQLITE_BUSY` becomes `FunctionFailed`, with a message that names the
+/// process holding the lock.
 pub fn named(connection: &Connection, error: rusqlite::Error) -> Error {
     if error.sqlite_error_code() != Some(ErrorCode::DatabaseBusy) {
         return sql(error);
@@ -57,17 +58,18 @@ pub fn named(connection: &Connection, error: rusqlite::Error) -> Error {
         .because(format_args!("another process has held the token's file for {seconds} s: {who}"))
 }
 
-/// The process that holds the lock to write to a file in WAL mode.
+/// Returns the PID of the process that holds the write lock of a database in WAL mode.
 fn writer(path: &str) -> Option<u32> {
-    /// SQLite's lock for the one who writes: this byte of the index beside the log.
+    /// Byte offset of SQLite's write lock in the WAL index.
     const WRITE_LOCK: &str = "120";
     let index = format!("{path}-shm");
     lockers(Path::new(&index), |kind, first| kind == "WRITE" && first == WRITE_LOCK).first().copied()
 }
 
-/// The other processes of this host that have a token's file open. Those of other containers are missing.
+/// Returns the PIDs of the other local processes that have the token file open. Processes in other containers are not
+/// visible.
 pub fn users_of(token: &Path) -> Vec<u32> {
-    // Each of them has locks on the file (`vfs/marks.rs`).
+    // Every such process holds advisory locks on the file (see `vfs/marks.rs`).
     let mut users = lockers(token, |_, _| true);
     users.sort_unstable();
     users.dedup();
@@ -75,8 +77,9 @@ pub fn users_of(token: &Path) -> Vec<u32> {
     users
 }
 
-/// The processes that have such a lock on a file: READ or WRITE, from this byte on. They are looked up in the kernel's list:
-/// opening the locked file, and closing it, would drop the locks of this process.
+/// Returns the PIDs holding a lock on `file` that matches `wanted`, which receives the lock type (READ or WRITE) and
+/// start offset. Reads `/proc/locks`, because opening and closing the file would release this process's own POSIX
+/// locks.
 fn lockers(file: &Path, wanted: impl Fn(&str, &str) -> bool) -> Vec<u32> {
     let Ok(file) = std::fs::metadata(file) else { return Vec::new() };
     let inode = file.ino().to_string();

@@ -1,10 +1,10 @@
-//! A record as bytes, encrypted as in the file: for backups, and for its way between the hosts of a cluster.
+//! Binary encoding of encrypted records, for backups and for replication between hosts.
 
 use super::{Header, Id, Kind, Record, RecordRow, seal};
 use strongroom_base::error::Result;
 
 impl Header {
-    /// The 65 bytes that are authenticated with a body.
+    /// Serialises the header into the 65 bytes that are authenticated with the record's body.
     pub fn to_bytes(&self) -> [u8; 65] {
         seal::header_bytes(self)
     }
@@ -31,8 +31,8 @@ impl Header {
 }
 
 impl RecordRow {
-    /// Header (65), then the body after its length, the number of keys, each holder (16) and wrapped key after
-    /// its length, the number of terms, each 16; numbers u32 LE.
+    /// Encodes the record: header (65 bytes), length-prefixed body, key count, each grantee id (16) with its
+    /// length-prefixed wrapped key, term count, and each term (16). Lengths and counts are little-endian `u32`.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = self.record.header.to_bytes().to_vec();
         put(&mut out, &self.record.body);
@@ -46,7 +46,7 @@ impl RecordRow {
         out
     }
 
-    /// `None` when the bytes are not exactly one record.
+    /// Decodes a record. Returns `None` unless the input is exactly one record.
     pub fn decode(bytes: &[u8]) -> Option<RecordRow> {
         let mut rest = Rest(bytes);
         let header = Header::from_bytes(&rest.take()?).ok()?;
@@ -62,7 +62,7 @@ impl RecordRow {
         rest.0.is_empty().then_some(RecordRow { record, keys, terms })
     }
 
-    /// Several, each after its length.
+    /// Encodes several records, each with a length prefix.
     pub fn encode_all(rows: &[RecordRow]) -> Vec<u8> {
         let mut out = Vec::new();
         rows.iter().for_each(|row| put(&mut out, &row.encode()));
@@ -78,7 +78,7 @@ impl RecordRow {
     }
 }
 
-/// Four bytes are enough: SQLite stores nothing over 2 GiB.
+/// Encodes a length prefix. Four bytes suffice: SQLite stores nothing over 2 GiB.
 fn length_of(bytes: usize) -> [u8; 4] {
     (bytes as u32).to_le_bytes()
 }
@@ -88,7 +88,7 @@ fn put(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(bytes);
 }
 
-/// The bytes that were not read yet.
+/// A cursor over the unread input.
 struct Rest<'a>(&'a [u8]);
 
 impl<'a> Rest<'a> {

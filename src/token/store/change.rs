@@ -1,5 +1,5 @@
-//! A write transaction: it changes records with their keys and terms, the state digest, the change log and the audit
-//! log in one commit.
+//! Write transactions. One commit atomically updates records with their wrapped keys and search terms, the state
+//! digest, the change log and the audit log.
 
 use super::connection::sql;
 use super::digest::{self, State, Sum};
@@ -17,27 +17,29 @@ use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::locked;
 use strongroom_crypto::Secret;
 
-/// How many changes the change log keeps at least, so that other processes can catch up.
+/// Minimum number of entries kept in the change log, so that other processes can catch up.
 const LOG_LENGTH: i64 = 10_000;
-/// Old changes are removed from the log this many at a time. One by one, each commit would have to rebalance the log's
-/// tree.
+/// The change log is pruned in batches of this size. Pruning one entry at a time would rebalance its B-tree on every
+/// commit.
 const LOG_MORE: i64 = 1_000;
 
-/// How many versions of a record one owner can write, before the next owner's would begin.
+/// Size of the range of version numbers that a record has under one owner. A change of owner skips to the next range.
 const OF_AN_OWNER: u64 = 1 << 32;
 
-/// The last state that this process knows, and a number for its users' records. Another number: they may have changed.
+/// A generation counter for cached account data, with the state root that it was last valid for. A different generation
+/// means that account records may have changed.
 #[derive(Default)]
 pub struct People(Mutex<(Sum, u64)>);
 
-/// One for all files, because a login may outlast the opening of its file.
+/// Returns a new generation number. The counter is process-wide, because a login may outlive the store that it was made
+/// on.
 fn next_number() -> u64 {
     static LAST: AtomicU64 = AtomicU64::new(0);
     LAST.fetch_add(1, Ordering::Relaxed) + 1
 }
 
 impl People {
-    /// The number of the state with this root.
+    /// Returns the generation for the state with this root. An unexpected root starts a new generation.
     fn as_of(&self, root: Sum) -> u64 {
         let mut last = locked(&self.0);
         if last.1 == 0 || last.0 != root {
@@ -46,43 +48,43 @@ impl People {
         last.1
     }
 
-    /// This process made the state with this root, and either changed users or left them alone.
+    /// Records a root that this process has written. Starts a new generation only if accounts `changed`.
     fn now(&self, root: Sum, changed: bool) {
         let mut last = locked(&self.0);
         *last = (root, if changed { next_number() } else { last.1 });
     }
 }
 
-/// A transaction under way.
+/// An open write transaction.
 pub struct Change<'a> {
     pub(super) connection: &'a Connection,
     pub(super) keys: &'a Keys,
     pub(super) state: State,
-    /// Whether the file has a valid state row. A file without one is new, and only `clear` makes it a token.
+    /// Whether the file has a valid state row. A file without one is new, and must be initialised with `clear`.
     has_state: bool,
     pub(super) removed: bool,
-    /// The id of this file's member, if it is part of a cluster.
+    /// This host's member id, if the token is part of a cluster.
     pub(super) member: Option<Id>,
-    /// Whether the other members must get what is changed.
+    /// Whether the changes must be replicated to the other members.
     pub(super) outgoing: bool,
     /// The records that this transaction put into the outbox.
     pub(super) pending: Vec<Header>,
-    /// Whether this transaction may use room from the reserve: see `Store::write_from_reserve`.
+    /// Whether this transaction may use the reserved disk space: see `Store::write_from_reserve`.
     pub(super) scarce: bool,
     /// Lines that this transaction added to the audit log.
     pub(super) lines: Vec<Vec<u8>>,
-    /// Changed records with their old elements. Their new elements are computed before the commit.
+    /// Modified records with their old digest elements. The new elements are computed before the commit.
     touched: Vec<(Kind, Id, Sum)>,
-    /// The same records by id, and their buckets, to find them quickly: a change may touch very many.
+    /// The ids and buckets of the records in `touched`, for fast lookup in large transactions.
     pub(super) touched_ids: HashSet<(Kind, Id)>,
     touched_buckets: HashSet<u16>,
-    /// Whether `state` has changes that are not in its row yet.
+    /// Whether `state` has changes that are not yet saved to the state row.
     settled: bool,
-    /// As [`People::as_of`], and whether this transaction changes users.
+    /// The account generation ([`AccountGeneration::for_root`]), and whether this transaction modifies accounts.
     pub(super) people: (u64, bool),
 }
 
-/// Runs `work` in one write transaction.
+/// Runs `f` in one write transaction and commits it.
 pub fn transact<T>(
     connection: &Connection,
     keys: &Keys,
@@ -95,21 +97,21 @@ pub fn transact<T>(
     Ok(result)
 }
 
-/// What is to be known of a change besides its result.
+/// The side effects of a write transaction, which the caller acts on after the commit.
 pub struct Done {
     /// The root of the state digest before and after.
     pub roots: (Sum, Sum),
-    /// Something was removed.
+    /// Whether any data was deleted.
     pub removed: bool,
-    /// The records that the other members must get.
+    /// The records that must be replicated to the other members.
     pub pending: Vec<Header>,
-    /// The file is in no cluster, and at least one of its records changed.
+    /// Whether at least one record changed while the token is not in a cluster.
     pub changed_alone: bool,
-    /// The audit log grew.
+    /// Whether audit entries were appended.
     pub entered: bool,
 }
 
-/// Runs `work` in the open transaction.
+/// Runs `f` in an already open transaction and updates the state digest. Does not commit.
 pub fn make<T>(
     connection: &Connection,
     keys: &Keys,
@@ -136,7 +138,7 @@ pub fn make<T>(
         settled: false,
     };
     let before = change.state.root;
-    // In a new file, which has no state row, everything but `clear` fails here.
+    // In a new file, which has no state row, every operation except `clear` fails here.
     let result = work(&mut change)?;
     change.write_state()?;
     keys.people.now(change.state.root, change.people.1);
@@ -146,7 +148,7 @@ pub fn make<T>(
 }
 
 impl Change<'_> {
-    /// Empties the file and makes a new token of it, with these keys.
+    /// Deletes the file's contents and initialises a new token with this transaction's keys.
     pub(super) fn clear(&mut self, wrapping: &Wrapping) -> Result<()> {
         for table in format::TABLES {
             self.connection.execute(&format!("DELETE FROM {table}"), []).map_err(sql)?;
@@ -163,12 +165,13 @@ impl Change<'_> {
         self.state.save(self.connection, self.keys)
     }
 
-    /// Whether this is written with room from the reserve (`Store::write_from_reserve`): leave out what is not needed.
+    /// Returns whether this transaction uses the reserved disk space (`Store::write_from_reserve`). If so, callers
+    /// should skip optional writes.
     pub fn is_room_scarce(&self) -> bool {
         self.scarce
     }
 
-    /// A record as this transaction sees it, with the stored element.
+    /// Loads and verifies a record as this transaction sees it, along with its stored digest element.
     fn load_stored(&self, kind: Kind, id: Id) -> Result<Option<(Record, Vec<u8>)>> {
         let bucket = self.check_bucket(id)?;
         let Some((record, element)) = select(self.connection, kind, id)? else { return Ok(None) };
@@ -182,7 +185,8 @@ impl Change<'_> {
         Ok(Some((record, element)))
     }
 
-    /// Checks the bucket of an id, unless this transaction has changed something in it and so has checked it already.
+    /// Verifies the bucket of `id`. Returns `None` if this transaction has modified the bucket, and so has verified it
+    /// already.
     fn check_bucket(&self, id: Id) -> Result<Option<digest::Bucket>> {
         match self.touched_buckets.contains(&digest::bucket(id)) {
             true => Ok(None),
@@ -190,7 +194,8 @@ impl Change<'_> {
         }
     }
 
-    /// A number that stays the same while no user's record changes; `None` once this transaction has changed one.
+    /// Returns the account generation, which stays the same while no account record changes. `None` once this
+    /// transaction has changed one.
     pub fn people(&self) -> Option<u64> {
         (!self.people.1).then_some(self.people.0)
     }
@@ -202,8 +207,8 @@ impl Change<'_> {
         Ok(found)
     }
 
-    /// After all records were removed: forgets which ones this transaction changed, and has their bytes cleared from
-    /// the log.
+    /// Resets the tracking of modified records after all records were deleted, and schedules their removal from the
+    /// WAL.
     pub(super) fn forget_touched(&mut self) {
         self.removed = true;
         self.people.1 = true;
@@ -212,7 +217,7 @@ impl Change<'_> {
         self.touched_buckets.clear();
     }
 
-    /// Notes that a record is about to change, and its present element. Checks the record the first time.
+    /// Marks a record as about to be modified, and saves its current digest element. Verifies the record on first use.
     pub(super) fn touch(&mut self, kind: Kind, id: Id) -> Result<Option<Header>> {
         self.check_state()?;
         let stored = self.load_stored(kind, id)?;
@@ -251,11 +256,11 @@ impl Change<'_> {
         Ok(())
     }
 
-    /// Inserts whole records, each under an id of its own that the file does not have yet. Their keys and terms must be
-    /// in the order of the file.
+    /// Bulk-inserts complete records. Their ids must be distinct and not yet in the file, and their keys and terms must
+    /// be sorted as in the file.
     ///
-    /// The sum of each bucket is updated once for all records. Terms lie all over the file, so they are inserted in
-    /// their order there. So a page of a large file is written once, and not once for each record.
+    /// Each bucket sum is updated only once. Terms are scattered across the index, so they are inserted in sorted
+    /// order. Each page of a large file is thus written once, not once per record.
     pub fn insert_whole(&mut self, rows: &[&RecordRow]) -> Result<()> {
         self.check_state()?;
         self.people.1 = true;
@@ -284,10 +289,12 @@ impl Change<'_> {
         Ok(())
     }
 
-    /// Encrypts and writes a record. `header.version` must be one more than the present version, or 1 for a new record.
-    /// Otherwise somebody else was faster: `FunctionFailed`, and the transaction should end. A record with a new owner
-    /// gets a version that the former owner does not reach by changes on another host. `terms` are in the scope of
-    /// `header.owner`, and replace the record's former terms in all scopes.
+    /// Encrypts and writes a record. `header.version` must be the current version plus one, or 1 for a new record.
+    /// Otherwise there was a concurrent update: this returns `FunctionFailed`, and the transaction should be aborted.
+    ///
+    /// When the owner changes, the version jumps high enough that the former owner's writes on another host cannot
+    /// overtake it. `terms` are indexed in the scope of `header.owner`, and replace the record's previous terms in all
+    /// scopes.
     pub fn put(&mut self, header: Header, key: BodyKey<'_>, plain: &[u8], terms: &[Term]) -> Result<()> {
         let epoch = self.keys.epoch_of_new(&header);
         let mut header = Header { author: self.author(), epoch, ..header.sealed_once() };
@@ -308,7 +315,7 @@ impl Change<'_> {
         self.write_terms(header.id, header.owner, terms)
     }
 
-    /// Writes the row of a record. Its element is added at the end of the transaction.
+    /// Writes a record's row. Its digest element is filled in at the end of the transaction.
     pub(super) fn insert(&self, header: &Header, body: &[u8]) -> Result<()> {
         self.insert_with(header, body, b"")
     }
@@ -334,7 +341,7 @@ impl Change<'_> {
         written.map(drop).map_err(sql)
     }
 
-    /// Adds terms of an object in one more scope, so that searches in this scope find it too.
+    /// Indexes an object's terms in an additional scope, so that searches in that scope also find it.
     pub fn add_terms(&mut self, object: Id, scope: Id, terms: &[Term]) -> Result<()> {
         self.touch(Kind::Object, object)?;
         self.write_terms(object, scope, terms)
@@ -357,7 +364,7 @@ impl Change<'_> {
         Ok(())
     }
 
-    /// Adds entries of the blind index that the object once had, and keeps the present ones.
+    /// Restores blind index entries that the object had earlier, keeping its current ones.
     pub fn put_terms_back(&mut self, object: Id, terms: &[[u8; 16]]) -> Result<()> {
         self.touch(Kind::Object, object)?;
         let mut remember =
@@ -368,15 +375,15 @@ impl Change<'_> {
         Ok(())
     }
 
-    /// Sets a value that belongs to this one file and is of no use in another. It is no record, and not in the state
-    /// digest. The caller encrypts it.
+    /// Stores a value that is local to this file. It is not a record and is not covered by the state digest. The caller
+    /// must encrypt it.
     pub fn set_local(&mut self, name: &str, value: &[u8]) -> Result<()> {
         let insert = "INSERT OR REPLACE INTO meta (name, value) VALUES (?, ?)";
         self.connection.execute(insert, params![name, value]).map_err(sql)?;
         Ok(())
     }
 
-    /// Stores an object's data key as wrapped for a holder. A key that this replaces counts as removed.
+    /// Stores an object's data key, wrapped for a grantee. Replacing an existing key counts as a deletion.
     pub fn put_key(&mut self, object: Id, holder: Id, wrapped: &[u8]) -> Result<()> {
         if !self.touched_ids.contains(&(Kind::Object, object)) {
             self.touch(Kind::Object, object)?;
@@ -388,7 +395,7 @@ impl Change<'_> {
         Ok(())
     }
 
-    /// Removes a holder's data key, and overwrites it in the file.
+    /// Deletes a grantee's wrapped data key, and overwrites it in the file.
     pub fn remove_key(&mut self, object: Id, holder: Id) -> Result<()> {
         self.touch(Kind::Object, object)?;
         self.removed = true;
@@ -400,8 +407,8 @@ impl Change<'_> {
         Ok(())
     }
 
-    /// Removes a record with its terms and data keys, and overwrites them in the file. In a cluster, a record of kind
-    /// `Gone` takes its place, so that the other members remove it too.
+    /// Deletes a record with its terms and data keys, and overwrites them in the file. In a cluster it leaves a
+    /// tombstone (kind `Gone`), so that the other members delete it too.
     pub fn remove(&mut self, kind: Kind, id: Id) -> Result<()> {
         let Some(old) = self.touch(kind, id)? else { return Ok(()) };
         self.erase(kind, id)?;
@@ -426,7 +433,7 @@ impl Change<'_> {
         Ok(())
     }
 
-    /// Computes the new elements of the changed records, and writes the state row and the change log.
+    /// Computes the new digest elements of the modified records, and writes the state row and the change log.
     pub(super) fn write_state(&mut self) -> Result<()> {
         if self.touched.is_empty() && !self.settled {
             return if self.lines.is_empty() { Ok(()) } else { self.state.save(self.connection, self.keys) };
@@ -461,7 +468,7 @@ impl Change<'_> {
         self.state.save(self.connection, self.keys)
     }
 
-    /// Replaces an element in the digest (zero stands for no record), and notes the change for other processes.
+    /// Replaces a record's element in the digest (zero means no record), and logs the change for other processes.
     fn account(&mut self, (kind, id): (Kind, Id), old: Sum, new: Sum) -> Result<()> {
         self.settled = true;
         self.state.exchange(self.connection, self.keys, id, old, new)?;
@@ -504,7 +511,7 @@ impl ReadRecords for Change<'_> {
     }
 }
 
-/// The ids that a query gives.
+/// Runs a query and returns the ids in its first column.
 pub fn ids(connection: &Connection, query: &str, values: impl rusqlite::Params) -> Result<Vec<Id>> {
     let mut statement = connection.prepare_cached(query).map_err(sql)?;
     let mut rows = statement.query(values).map_err(sql)?;
@@ -521,10 +528,10 @@ pub fn load_key(connection: &Connection, object: Id, holder: Id) -> Result<Optio
     statement.query_row(params![object.0, holder.0], |row| row.get(0)).optional().map_err(sql)
 }
 
-/// The change log after `since`.
+/// Returns the change log entries after sequence number `since`.
 pub fn changes(connection: &Connection, keys: &Keys, since: u64) -> Result<Changes> {
     State::load(connection, keys)?;
-    // As two queries each is one look-up in the tree. As one query for both, SQLite would read all rows.
+    // Each subquery is a single B-tree lookup. With `min` and `max` in one query, SQLite would scan all rows.
     let bounds =
         "SELECT ifnull((SELECT min(seq) FROM changes), 0), ifnull((SELECT max(seq) FROM changes), 0)";
     let mut bounds = connection.prepare_cached(bounds).map_err(sql)?;

@@ -1,10 +1,11 @@
-//! The state digest: an incremental keyed multiset hash over all live records.
+//! The state digest: an incremental keyed multiset hash over all live records, which detects tampering with the file.
 //!
-//! Each record has an element, HMAC over its header, body, wrapped keys and terms. Records fall into
-//! buckets by id; a bucket's sum is the sum of its elements modulo 2^256, in table `digest`. The
-//! root is the sum over all buckets of HMAC(bucket number, sum); it lies in `meta` under a MAC of its
-//! own. A row that is altered, dropped, added, swapped or older breaks its bucket; a bucket that is
-//! put back breaks the root. A write updates one element, one sum and the root.
+//! Each record has an *element*: an HMAC over its header, body, wrapped keys and terms. Records are assigned to buckets
+//! by id. The table `digest` holds each bucket's sum of elements modulo 2^256. The *root* is the sum over all buckets
+//! of HMAC(bucket number, sum), and is stored in `meta` with a separate MAC.
+//!
+//! Modifying, deleting, adding, swapping or rolling back a row invalidates its bucket; rolling back a bucket
+//! invalidates the root. A write updates one element, one sum and the root.
 
 use super::connection::{meta, sql};
 use super::rows::RecordRow;
@@ -69,7 +70,7 @@ pub fn bucket(id: Id) -> u16 {
     u16::from_be_bytes([id.0[0], id.0[1]]) % BUCKETS
 }
 
-/// What a bucket adds to the root; an empty one adds nothing.
+/// Returns a bucket's contribution to the root, which is zero for an empty bucket.
 fn weight(keys: &Keys, bucket: u16, sum: Sum) -> Sum {
     if sum == Sum::default() {
         return sum;
@@ -78,7 +79,7 @@ fn weight(keys: &Keys, bucket: u16, sum: Sum) -> Sum {
     Sum::of(&hash)
 }
 
-/// The element of a record: over everything that is stored of it.
+/// Computes a record's digest element, which covers everything stored for the record.
 pub fn element(connection: &Connection, keys: &Keys, record: &Record) -> Result<Sum> {
     let mut attached = Attached::new();
     for query in [
@@ -97,7 +98,7 @@ pub fn element(connection: &Connection, keys: &Keys, record: &Record) -> Result<
     attached.element(keys, record)
 }
 
-/// The hash of what is stored beside a record's row: its wrapped keys by holder, then its terms in order.
+/// Hashes the rows attached to a record: its wrapped keys sorted by grantee, then its sorted terms.
 struct Attached(Context);
 
 impl Attached {
@@ -122,7 +123,7 @@ impl Attached {
     }
 }
 
-/// As [`element`], for a record outside the file. Its keys and terms must be in the order of the file.
+/// Like [`element`], for a record in memory. Its keys and terms must be sorted as in the file.
 pub fn element_of(keys: &Keys, row: &RecordRow) -> Result<Sum> {
     let mut attached = Attached::new();
     for (holder, wrapped) in &row.keys {
@@ -138,7 +139,7 @@ pub fn element_of(keys: &Keys, row: &RecordRow) -> Result<Sum> {
     attached.element(keys, &row.record)
 }
 
-/// The root that these sums of buckets make.
+/// Computes the root from these bucket sums.
 pub fn root_of(keys: &Keys, sums: impl IntoIterator<Item = (u16, Sum)>) -> Sum {
     sums.into_iter().fold(Sum::default(), |root, (bucket, sum)| root.plus(weight(keys, bucket, sum)))
 }
@@ -150,10 +151,10 @@ fn stored_sum(connection: &Connection, bucket: u16) -> Result<Sum> {
     Ok(sum.unwrap_or_default())
 }
 
-/// The elements of a bucket's records, after they were compared with the bucket's sum.
+/// The digest elements of a bucket's records, verified against the bucket's sum.
 ///
-/// They are read from the index `records_by_bucket`, while a record is read from the table. An old page of the table has
-/// an old record with its old element, so a record is only current if its element is also among these.
+/// They are read from the index `records_by_bucket`, whereas records are read from the table. A rolled-back table page
+/// holds an old record with a matching old element, so a record is current only if its element also appears here.
 pub struct Bucket(Vec<Sum>);
 
 impl Bucket {
@@ -167,8 +168,8 @@ fn not_in_bucket(id: Id) -> Error {
     Error::DeviceError.because(format_args!("record {id} was altered"))
 }
 
-/// Compares the records in the bucket of this id with the bucket's sum. `DeviceError` if a record is missing, was added
-/// or is an older version.
+/// Verifies the bucket of `id` against its stored sum. Returns `DeviceError` if a record was deleted, added or rolled
+/// back.
 pub fn check_bucket(connection: &Connection, id: Id) -> Result<Bucket> {
     let bucket = bucket(id);
     let mut statement =
@@ -186,15 +187,15 @@ pub fn check_bucket(connection: &Connection, id: Id) -> Result<Bucket> {
     Ok(Bucket(elements))
 }
 
-/// As [`Bucket::check_contains`], where the bucket was not read, or where a transaction has changed it.
+/// Like [`VerifiedBucket::check_contains`], for when the bucket was not read or has been modified by the transaction.
 pub fn check_indexed(connection: &Connection, id: Id, stored: &[u8]) -> Result<()> {
     let query = "SELECT 1 FROM records INDEXED BY records_by_bucket WHERE bucket = ? AND element = ?";
     let mut statement = connection.prepare_cached(query).map_err(sql)?;
     if statement.exists(params![bucket(id), stored]).map_err(sql)? { Ok(()) } else { Err(not_in_bucket(id)) }
 }
 
-/// Checks that a record that was not found by its primary key is not in its bucket either: a damaged index must not
-/// hide it.
+/// Confirms that a record not found by primary key is also absent from its bucket, so that a corrupt index cannot hide
+/// it.
 pub fn check_absent(connection: &Connection, kind: Kind, id: Id) -> Result<()> {
     let query =
         "SELECT 1 FROM records INDEXED BY records_by_bucket WHERE bucket = ? AND +kind = ? AND +id = ?";
@@ -205,7 +206,7 @@ pub fn check_absent(connection: &Connection, kind: Kind, id: Id) -> Result<()> {
     Ok(())
 }
 
-/// Compares a record with its stored element.
+/// Verifies a record against its stored digest element.
 pub fn check_element(connection: &Connection, keys: &Keys, record: &Record, stored: &[u8]) -> Result<()> {
     if element(connection, keys, record)? != Sum::from_bytes(stored)? {
         return Err(Error::DeviceError.because(format_args!("record {} was altered", record.header.id)));
@@ -249,12 +250,12 @@ impl State {
         })
     }
 
-    /// The row of the file. `None` if there is no valid one under these keys, as in a token that is being made.
+    /// Reads the state row. Returns `None` if there is no valid row under these keys, as during token initialisation.
     pub fn read(connection: &Connection, keys: &Keys) -> Result<Option<State>> {
         Self::parse(&meta(connection, "state")?.unwrap_or_default(), keys)
     }
 
-    /// Reads a row that may come from elsewhere. `None` if it is not valid under these keys.
+    /// Parses and authenticates a state row from any source. Returns `None` if it is not valid under these keys.
     pub fn parse(row: &[u8], keys: &Keys) -> Result<Option<State>> {
         let Some((said, mac)) = row.split_last_chunk::<32>() else { return Ok(None) };
         if keys.state.sha256(&[said]) != *mac {
@@ -282,7 +283,7 @@ impl State {
         Ok(())
     }
 
-    /// Replaces an element in the bucket of this id, in the table and in the root.
+    /// Replaces an element in the bucket of `id`, updating both the `digest` table and the root.
     pub fn exchange(
         &mut self,
         connection: &Connection,

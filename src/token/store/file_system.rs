@@ -1,13 +1,13 @@
-//! Which file systems a token's file can lie on.
+//! Detects network and cluster file systems, on which a token file must not be stored.
 //!
-//! Programs that use one file share an index in memory (`-shm`), so they must run under one kernel. A network
-//! file system lets two hosts write at once, and neither sees the other's index: they would destroy the file.
-//! The decision is by type alone, because the other host may come later. To add a file system, add a row.
+//! Processes that use one file share a memory-mapped WAL index (`-shm`), so they must run under one kernel. On a
+//! network file system two hosts could write at once without seeing each other's index, and would corrupt the file.
+//! Only the file system type is considered, because a second host may mount it later. To add a file system, add a row.
 
 use std::fs;
 use std::path::Path;
 
-/// File systems that several hosts can mount: the number that statfs gives (linux/magic.h), and the name.
+/// File systems that several hosts can mount: the `statfs` magic number (linux/magic.h) and the name.
 const SHARED_BY_HOSTS: &[(u32, &str)] = &[
     (0x0000_6969, "NFS"),
     (0x0000_517b, "SMB"),
@@ -35,15 +35,15 @@ const SHARED_BY_HOSTS: &[(u32, &str)] = &[
     (0x7c7c_6673, "a Parallels folder"),
 ];
 
-/// All of FUSE has one number. The mount's type tells more, if the program behind it gives a name.
+/// All FUSE file systems share one magic number. The mount type distinguishes them, if the FUSE daemon sets a subtype.
 const FUSE: u32 = 0x6573_5546;
 
-/// FUSE file systems whose files lie on this host's own disks.
+/// FUSE file systems that store their files on local disks.
 const LOCAL_FUSE: &[&str] =
     &["fuseblk", "fuse.fuse-overlayfs", "fuse.gocryptfs", "fuse.encfs", "fuse.cryfs", "fuse.mergerfs"];
 
-/// The name of a file system that other hosts may use at the same time; `None`: it is this host's own.
-/// `magic` is statfs's number, `mount_type` the type of the mount as in /proc/self/mountinfo.
+/// Returns the file system's name if several hosts may use it at once, or `None` if it is local. `magic` comes from
+/// `statfs`, and `mount_type` from /proc/self/mountinfo.
 fn shared_by_hosts(magic: u32, mount_type: &str) -> Option<String> {
     if magic == FUSE {
         return (!LOCAL_FUSE.contains(&mount_type)).then(|| match mount_type.strip_prefix("fuse.") {
@@ -55,9 +55,9 @@ fn shared_by_hosts(magic: u32, mount_type: &str) -> Option<String> {
     SHARED_BY_HOSTS.iter().find(|(number, _)| *number == magic).map(|(_, name)| (*name).to_owned())
 }
 
-/// The file system of a folder, if other hosts may use it at the same time.
+/// Returns the name of a directory's file system if several hosts may use it at once.
 pub fn network_of(folder: &Path) -> Option<String> {
-    // The numbers have 32 bits; some systems extend the sign.
+    // Magic numbers have 32 bits; some platforms sign-extend them.
     let magic = rustix::fs::statfs(folder).ok()?.f_type as u32;
     let device = rustix::fs::stat(folder).ok()?.st_dev;
     let mounts = if magic == FUSE { mounts() } else { String::new() };
@@ -77,7 +77,7 @@ fn type_of<'a>(mounts: &'a str, device: &str) -> Option<&'a str> {
     line.split_once(" - ")?.1.split(' ').next()
 }
 
-/// Whether a file is a mount of its own, apart from its folder: `docker run -v …/token.db:…/token.db`.
+/// Returns whether a file is bind-mounted separately from its directory, as with `docker run -v …/token.db:…/token.db`.
 pub fn is_mounted_apart(file: &Path, folder: &Path) -> bool {
     match (mount_id(file), mount_id(folder)) {
         (Some(file), Some(folder)) => file != folder,

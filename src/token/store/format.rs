@@ -1,21 +1,21 @@
-//! The numbered formats of the file: the tables of a new file, and the migrations from one format to the next.
+//! File format versions: the schema of a new token file, and the migrations between versions.
 //!
-//! A file of an earlier format is read as it is, and migrated at its first write. To change the format, add the next
-//! migration to [`MIGRATIONS`] and a new table's name to [`TABLES`], and say in docs/file-format.md what is new.
+//! A file in an older format is read as it is, and migrated on its first write. To change the format, append a
+//! migration to [`MIGRATIONS`], add any new table to [`TABLES`], and describe the change in docs/file-format.md.
 
 use super::connection::sql;
 use rusqlite::{Connection, ErrorCode, Transaction, TransactionBehavior};
 use std::path::Path;
 use strongroom_base::error::{Error, Result};
 
-/// "Strg": tells token files from other SQLite files.
+/// ASCII "Strg". Distinguishes token files from other SQLite databases.
 const APPLICATION_ID: i64 = 0x5374_7267;
-/// The format of the first release, which [`SCHEMA`] makes.
+/// The format version of the first release, which [`SCHEMA`] creates.
 const FIRST: i64 = 4;
-/// What is written now.
+/// The format version that this build writes.
 const FORMAT: i64 = after(MIGRATIONS);
 
-/// Emptied when a token is made anew.
+/// The tables that are emptied when a token is reinitialised.
 pub const TABLES: &[&str] =
     &["records", "keys", "terms", "digest", "changes", "audit", "meta", "outbox", "overruled"];
 
@@ -43,12 +43,12 @@ CREATE TABLE overruled (number INTEGER PRIMARY KEY AUTOINCREMENT, id BLOB NOT NU
     version INTEGER NOT NULL) STRICT;
 ";
 
-/// The format that these migrations lead to.
+/// Returns the format version after these migrations.
 const fn after(migrations: &[&str]) -> i64 {
     FIRST + migrations.len() as i64
 }
 
-/// The tables of a new file.
+/// Creates the tables of a new file.
 pub fn make(connection: &Connection) -> Result<()> {
     make_by(connection, MIGRATIONS)
 }
@@ -62,13 +62,13 @@ fn make_by(connection: &Connection, migrations: &[&str]) -> Result<()> {
     connection.pragma_update(None, "user_version", after(migrations)).map_err(sql)
 }
 
-/// The format of a file.
+/// Reads a file's format version.
 fn number(connection: &Connection) -> Result<i64> {
     connection.pragma_query_value(None, "user_version", |row| row.get(0)).map_err(sql)
 }
 
-/// Brings an earlier file to the present format, whole or not at all. A program that knows only the earlier format
-/// refuses the file from then on.
+/// Atomically migrates a file to the current format. Builds that support only the older format reject the file
+/// afterwards.
 pub fn migrate(connection: &Connection) -> Result<()> {
     migrate_by(connection, MIGRATIONS)
 }
@@ -89,7 +89,7 @@ fn migrate_by(connection: &Connection, migrations: &[&str]) -> Result<()> {
     transaction.commit().map_err(sql)
 }
 
-/// `TokenNotRecognized` when the file is not ours, or of a format that this version does not read.
+/// Returns `TokenNotRecognized` if the file is not a token file, or has an unsupported format version.
 pub fn check(connection: &Connection, path: &Path) -> Result<()> {
     let pragma = |name: &str| connection.pragma_query_value(None, name, |row| row.get::<_, i64>(0));
     let not_ours = |why: &str| Error::TokenNotRecognized.because(format_args!("{}: {why}", path.display()));
@@ -100,7 +100,7 @@ pub fn check(connection: &Connection, path: &Path) -> Result<()> {
     if application != APPLICATION_ID {
         return Err(not_ours("not a Strongroom token file"));
     }
-    // With auto_vacuum a file has pages of one more kind, which `vfs` would take for pages of a tree.
+    // `auto_vacuum` adds pointer-map pages, which `vfs` would mistake for B-tree pages.
     if pragma("auto_vacuum").map_err(sql)? != 0 {
         return Err(not_ours(
             "rewritten by SQLite with auto_vacuum, which is not its format: set it to 0 and VACUUM",
@@ -120,7 +120,7 @@ pub fn check(connection: &Connection, path: &Path) -> Result<()> {
 mod tests {
     use super::*;
 
-    /// Migrations to two imagined later formats.
+    /// Migrations to two hypothetical future formats.
     const LATER: &[&str] =
         &["CREATE TABLE notes (text TEXT) STRICT;", "ALTER TABLE notes ADD COLUMN author BLOB;"];
 
@@ -130,7 +130,7 @@ mod tests {
         file
     }
 
-    /// What SQLite knows of the tables, and the format's number.
+    /// Returns the file's schema and format version.
     fn shape(file: &Connection) -> (Vec<(String, Option<String>)>, i64) {
         let mut statement = file.prepare("SELECT name, sql FROM sqlite_master ORDER BY name").unwrap();
         let rows = statement.query_map([], |row| Ok((row.get(0)?, row.get(1)?))).unwrap();

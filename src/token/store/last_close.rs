@@ -1,7 +1,9 @@
-//! The last process that closes a token moves the log into the token's file, so that the file alone holds everything.
+//! Final checkpoint: the last process to close a token checkpoints the WAL, so that the token file is complete by
+//! itself.
 //!
-//! SQLite does this when it closes the last connection. But two programs that end together leave it to each other, and
-//! before a fork all connections are closed without it. So each process checks once more after it has closed the file.
+//! SQLite does this when the last connection closes. But two processes that exit together may each leave it to the
+//! other, and before a fork all connections are closed without a checkpoint. Each process therefore checks again after
+//! closing the file.
 
 use super::connection::open_watched;
 use super::vfs;
@@ -10,10 +12,11 @@ use std::fs::{self, File};
 use std::os::fd::AsRawFd;
 use std::path::Path;
 
-/// How often programs that end together may leave it to each other again.
+/// Attempt limit, for when processes that exit together keep leaving the checkpoint to each other.
 const TRIES: usize = 10;
 
-/// For a file that this process has closed. Does nothing if there is no log, or if another process uses the file.
+/// Checkpoints a file that this process has closed. Does nothing if there is no WAL, or if another process is using the
+/// file.
 pub fn move_log(path: &Path) {
     for _ in 0..TRIES {
         if !has_log(path) || is_in_use(path) {
@@ -21,7 +24,7 @@ pub fn move_log(path: &Path) {
         }
         let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
         let Ok(connection) = open_watched(path, flags) else { return };
-        // A connection that has read from the log moves it when it closes.
+        // A connection that has read from the WAL checkpoints it on close.
         let read = connection.query_row("PRAGMA schema_version", [], |row| row.get::<_, i64>(0));
         if read.is_err() || connection.is_readonly("main").unwrap_or(true) {
             return;

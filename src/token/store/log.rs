@@ -1,5 +1,5 @@
-//! The table of the audit log: encrypted lines with numbers. The state row has the number and the hash of the last one.
-//! What a line says, and that it names the one before, is up to the code that writes and checks it.
+//! Storage of the audit log: a table of encrypted lines with sequence numbers. The state row holds the sequence number
+//! and hash of the last line. The content of the lines and their hash chain are the caller's responsibility.
 
 use super::connection::sql;
 use super::digest::State;
@@ -8,16 +8,16 @@ use crate::audit::Tip;
 use rusqlite::{Connection, OptionalExtension, params};
 use strongroom_base::error::{Error, Result};
 
-/// The end of the audit log, by the token's state and by the table.
+/// The end of the audit log according to the state row, and according to the table.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Log {
-    /// By the state row, which is authenticated.
+    /// The last entry according to the authenticated state row.
     pub tip: Tip,
-    /// The greatest number in the table.
+    /// The highest sequence number in the table.
     pub last: u64,
 }
 
-/// The number of a line, and the line; `None` if it does not decrypt.
+/// A sequence number and its audit line, which is `None` if decryption fails.
 pub type Line = (u64, Option<Vec<u8>>);
 
 impl Change<'_> {
@@ -26,7 +26,7 @@ impl Change<'_> {
         self.state.log
     }
 
-    /// Adds the next line.
+    /// Appends a line to the audit log.
     pub fn append(&mut self, line: Vec<u8>) -> Result<()> {
         self.check_state()?;
         let tip = self.state.log.and(&line);
@@ -39,7 +39,7 @@ impl Change<'_> {
         Ok(())
     }
 
-    /// A line as this transaction sees it; `None` if there is none with this number, or it does not decrypt.
+    /// Reads an audit line as this transaction sees it. Returns `None` if it is missing or fails to decrypt.
     pub fn line(&self, sequence: u64) -> Result<Option<Vec<u8>>> {
         let mut statement =
             self.connection.prepare_cached("SELECT body FROM audit WHERE sequence = ?").map_err(sql)?;
@@ -47,7 +47,7 @@ impl Change<'_> {
         Ok(body.map_err(sql)?.and_then(|body| seal::open_line(self.keys, sequence, &body)))
     }
 
-    /// Removes the lines up to this number. Gives how many there were.
+    /// Deletes the audit lines up to and including `upto`, and returns their count.
     pub fn remove_lines(&mut self, upto: u64) -> Result<u64> {
         State::load(self.connection, self.keys)?;
         let removed = self.connection.execute("DELETE FROM audit WHERE sequence <= ?", params![upto as i64]);
@@ -61,7 +61,7 @@ impl Change<'_> {
     }
 }
 
-/// Passes all lines to `take` in order, encrypted as they are in the table.
+/// Passes all audit lines to `visit` in order, still encrypted.
 pub fn export_lines(connection: &Connection, take: &mut dyn FnMut(u64, Vec<u8>) -> Result<()>) -> Result<()> {
     let mut statement =
         connection.prepare("SELECT sequence, body FROM audit ORDER BY sequence").map_err(sql)?;
@@ -83,7 +83,7 @@ impl Store {
         })
     }
 
-    /// At most `most` lines from number `from` on.
+    /// Returns up to `limit` audit lines, starting at sequence number `from`.
     pub fn lines(&self, from: u64, most: usize) -> Result<Vec<Line>> {
         let from = i64::try_from(from).map_err(|_| Error::ArgumentsBad)?;
         self.read(|connection| {

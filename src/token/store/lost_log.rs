@@ -1,8 +1,8 @@
-//! Saves a log that has lost its name: `-wal` was removed or replaced while programs use it.
+//! Recovery from a WAL (`-wal`) that was deleted or replaced while in use.
 //!
-//! These programs go on with the log that they have open, and new ones join them (`vfs::common_log`). But if the last
-//! of them is killed, nobody can find this log any more. So each change is moved from it into the token's file before
-//! it counts as done. Earlier changes are moved as soon as a program notices the loss.
+//! Running processes continue with the WAL that they have open, and new processes join them (`vfs::common_log`). But if
+//! the last of them is killed, the unlinked WAL is lost. Each write is therefore checkpointed into the token file
+//! before it is acknowledged. Earlier writes are checkpointed as soon as a process notices the loss.
 
 use super::connection::{GATE, truncate_log};
 use super::{Store, vfs};
@@ -12,21 +12,22 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// How long a change waits for others that are reading from the log. `MOMENT` is for a program that only looks.
+/// How long a write waits for readers of the WAL. `SHORT_READER_TIMEOUT` applies to periodic checks.
 const READERS: Duration = Duration::from_secs(2);
 const MOMENT: Duration = Duration::from_millis(20);
 
-/// Whether [`Store::release_removed_log`] has something to do for any token. Usually costs two looks at each folder.
+/// Returns whether [`Store::release_unlinked_wal`] has work to do for any token. Usually costs two directory lookups
+/// per token.
 pub fn holds_removed_log_alone() -> bool {
     let _gate = GATE.read();
     vfs::is_removed_and_held_alone(|_| true)
 }
 
 impl Store {
-    /// Saves and closes a removed log or index that no other process uses. For a process that is not dumpable: others
-    /// cannot open its files through /proc, and would be refused for as long as it runs.
+    /// Checkpoints and closes an unlinked WAL or WAL index that no other process uses. Needed in a non-dumpable
+    /// process: others cannot open its descriptors through /proc, and would be locked out for as long as it runs.
     pub fn release_removed_log(&self) {
-        // The read opens a connection to save the log by.
+        // The read opens a connection that the checkpoint can use.
         if self.read_only() || self.data_version().is_err() {
             return;
         }
@@ -43,7 +44,7 @@ impl Store {
         }
     }
 
-    /// Checks whether the log still has its name, and saves it if not. Costs one look at the folder.
+    /// Checkpoints the WAL if it has been unlinked. The check costs one directory lookup.
     pub(super) fn keep_log(&self) {
         if self.has_stray_log() {
             let _gate = GATE.read();
@@ -56,9 +57,9 @@ impl Store {
         !self.read_only() && self.link.stray_log().is_some_and(|(_, log)| holds_something(&log))
     }
 
-    /// Saves the log by whichever connection is open. The caller holds [`GATE`].
+    /// Checkpoints the unlinked WAL using whichever connection is open. The caller holds [`GATE`].
     fn save_log(&self, wait: Duration) {
-        // A thread that is writing now saves the log itself at the end of its change.
+        // A thread that is currently writing checkpoints the WAL itself when it commits.
         let Some(mut writer) = self.writer.try_lock() else { return };
         if let Some(writer) = writer.as_mut() {
             if writer.connection.is_autocommit() {
@@ -74,21 +75,21 @@ impl Store {
         }
     }
 
-    /// Saves the log before all connections are closed, because it could vanish with them. The caller holds [`GATE`],
-    /// or is the only one that uses the store.
+    /// Checkpoints an unlinked WAL, which would vanish when the last connection closes. The caller holds [`GATE`], or
+    /// has exclusive use of the store.
     pub(super) fn save_log_at_end(&self) {
         if self.has_stray_log() {
             self.save_log(READERS);
         }
     }
 
-    /// Saves the log after a change, before the change counts as done.
+    /// Checkpoints an unlinked WAL after a write, before the write is acknowledged.
     pub(super) fn save_change(&self, connection: &mut Connection) {
         self.save_log_by(connection, READERS);
     }
 
-    /// Moves a log without a name into the token's file. A loss of power in the middle would leave half of it there. So
-    /// for this moment a copy of the log lies in its place, from which the next program would repeat the move.
+    /// Checkpoints an unlinked WAL into the token file. A power failure could interrupt this halfway, so a copy of the
+    /// WAL is kept at its proper path meanwhile. The next process would then redo the checkpoint from that copy.
     fn save_log_by(&self, connection: &mut Connection, wait: Duration) {
         let Some((name, log)) = self.link.stray_log() else { return };
         static SAID: AtomicBool = AtomicBool::new(false);
@@ -106,7 +107,7 @@ impl Store {
     }
 }
 
-/// Copies a file and makes the copy durable before it gets its name.
+/// Copies a file atomically: the copy is synced before it is renamed to `name`.
 fn put_copy(from: &Path, name: &Path) -> std::io::Result<()> {
     let draft = super::draft::draft_of(name);
     fs::copy(from, &draft)?;

@@ -1,35 +1,35 @@
-//! Decides which of two versions of a record stays. Pure: no file, no network, no clock.
+//! Conflict resolution between two versions of a record. Pure functions: no I/O and no clock.
 //!
-//! Versions are ordered by [`Stamp`], and the greater one stays. All versions have an order, so every host ends with
-//! the same one, in whatever order versions arrive, however often, and through whichever host.
+//! Versions are totally ordered by [`Precedence`], and the greater one wins. All hosts therefore converge on the same
+//! version, regardless of delivery order, duplicates or the route that a version took.
 
 use super::{Id, Kind, RecordRow};
 use std::cmp::{Ordering, Reverse};
 use strongroom_crypto::Hash;
 
-/// The fields by which two versions of a record are compared, the first field first.
+/// The sort key for resolving a conflict between two versions of a record. Fields are compared in declaration order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Stamp {
-    /// How often an officer brought the record back by name ([`Change::bring_back`](super::Change::bring_back)). A
-    /// higher number beats everything that was done to the record before, even its destruction.
+    /// How often an officer has explicitly restored the record ([`Change::bring_back`](super::Change::bring_back)). A
+    /// higher count overrides all earlier changes, including deletion.
     returns: u32,
-    /// A destroyed record beats a present one.
+    /// A tombstone wins over a live record.
     gone: bool,
-    /// Objects: restrictions that can be added but not lifted. Users: the number of the last password or unlocking, and
-    /// whether the user is locked.
+    /// For objects: restrictions, which can be added but not lifted. For users: a counter of password changes and
+    /// unlocks, and whether the account is locked.
     strictness: u32,
     version: u64,
-    /// A record is encrypted anew for a later epoch, and keeps its content and version.
+    /// Re-encryption for a later epoch keeps the record's content and version, so the epoch breaks that tie.
     epoch: u32,
     author: Id,
-    /// A user whose account is removed loses their data keys. The objects get no new version then, because only
-    /// somebody with the data key could encrypt one. So the version with fewer holders stays.
+    /// Removing an account deletes its wrapped data keys without a version bump, since encrypting a new version needs
+    /// the data key. The version with fewer grantees therefore wins.
     holders: Reverse<usize>,
-    /// Such a loss adds a term to the object, and so does a data key that is wrapped for a user's new keys. So the
-    /// version with more terms stays.
+    /// Removing a grantee in that way adds a term to the object, as does rewrapping a data key for a user's new keys.
+    /// The version with more terms therefore wins.
     terms: usize,
-    /// SHA-256 of the whole record. A host whose file was replaced by an older copy may write the same version number
-    /// twice.
+    /// SHA-256 of the whole record, as the final tie-breaker. A host whose file was rolled back may write the same
+    /// version number twice.
     hash: [u8; 32],
 }
 
@@ -57,15 +57,15 @@ impl Stamp {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     Same,
-    /// Take it.
+    /// The remote version wins: adopt it.
     Theirs,
-    /// Keep ours, and send it to the others.
+    /// The local version wins: keep it and replicate it.
     Ours,
-    /// Their record is of another kind than ours under the same id. No member writes such a record.
+    /// The remote record has the same id but a different kind. No correct member writes such a record.
     Foreign,
 }
 
-/// `ours`: the record that this file has under the same id, if any.
+/// Resolves a conflict. `local` is this file's record with the same id, if any.
 pub fn decide(ours: Option<&RecordRow>, theirs: &RecordRow) -> Verdict {
     let Some(ours) = ours else { return Verdict::Theirs };
     let (mine, other) = (ours.record.header.kind, theirs.record.header.kind);
@@ -79,8 +79,8 @@ pub fn decide(ours: Option<&RecordRow>, theirs: &RecordRow) -> Verdict {
     }
 }
 
-/// As [`decide`], where etcd has `theirs` and not yet `ours`. If each is the next version after the same one, etcd's
-/// stays, because its author was told that the change is done.
+/// Like [`resolve`], for when etcd has `remote` but not yet `local`. If both are successors of the same version, the
+/// one in etcd wins, because that write has already been acknowledged to its author.
 pub fn decide_unsent(ours: &RecordRow, theirs: &RecordRow) -> Verdict {
     let (mine, other) = (&ours.record.header, &theirs.record.header);
     let rank = |whole: &RecordRow| {
@@ -124,13 +124,13 @@ mod tests {
         beats(&object(3, 1, 1), &anew);
         assert_eq!(decide(Some(&object(2, 2, 1)), &object(2, 2, 1)), Verdict::Same);
         assert_eq!(decide(None, &object(1, 1, 0)), Verdict::Theirs);
-        // A record that was brought back beats its earlier destruction, but not the next one.
+        // A restored record wins over its earlier deletion, but not over a later one.
         let back = |flags: u32| 1 << 20 | flags;
         beats(&object(1, 1, back(0)), &record(Kind::Gone, 9, 1, Kind::Object as u32, 0));
         beats(&object(1, 1, back(0)), &object(9, 9, 63));
         beats(&record(Kind::Gone, 2, 1, back(3), 0), &object(9, 9, back(63)));
         beats(&object(2, 1, back(0)), &object(1, 9, back(0) | 1 << 19));
-        // Of two changes apart, the one that etcd has stays. Later or stricter ones replace it.
+        // Of two concurrent changes, the one in etcd wins, unless the other is newer or stricter.
         assert_eq!(decide_unsent(&object(2, 2, 1), &object(2, 1, 1)), Verdict::Theirs);
         assert_eq!(decide_unsent(&object(3, 2, 1), &object(2, 1, 1)), Verdict::Ours);
         assert_eq!(decide_unsent(&object(2, 2, 3), &object(2, 1, 1)), Verdict::Ours);
@@ -139,13 +139,13 @@ mod tests {
         let rewrapped =
             RecordRow { terms: vec![[1; 16]], keys: vec![(Id([7; 16]), vec![2])], ..held.clone() };
         beats(&rewrapped, &held);
-        // A host whose file was put back wrote the same version twice: all hosts keep the same one of the two.
+        // A rolled-back host wrote the same version twice: all hosts must pick the same winner.
         let (one, two) = (record(Kind::Object, 2, 1, 1, 0), record(Kind::Object, 2, 1, 1, 1));
         assert_ne!(decide(Some(&one), &two), decide(Some(&two), &one));
         assert_eq!(decide(Some(&one), &record(Kind::User, 9, 9, 9, 0)), Verdict::Foreign);
     }
 
-    /// Hosts with their records by name, and everything that was ever sent.
+    /// A model cluster: each host's records by name, and every message ever sent.
     struct Model {
         hosts: Vec<BTreeMap<u8, RecordRow>>,
         sent: Vec<(u8, RecordRow)>,
@@ -153,7 +153,7 @@ mod tests {
 
     #[derive(Clone, Debug)]
     enum Step {
-        /// A host makes a record or changes it, and may make it stricter by one rule.
+        /// A host creates or updates a record, optionally adding one restriction.
         Change {
             host: u8,
             record: u8,
@@ -164,12 +164,12 @@ mod tests {
             host: u8,
             record: u8,
         },
-        /// An officer brings the record back.
+        /// An officer restores the record.
         Return {
             host: u8,
             record: u8,
         },
-        /// A host receives anything that was sent so far: late, early, again, or never.
+        /// A host receives any message sent so far, so delivery may be reordered, duplicated or omitted.
         Deliver {
             host: u8,
             message: u16,
@@ -233,7 +233,7 @@ mod tests {
             self.sent.push((name, whole));
         }
 
-        /// Every host receives what all hosts have, each in an order of its own.
+        /// Delivers all hosts' records to every host, in a different order for each.
         fn settle(&mut self, order: &[u16]) {
             let have: Vec<(u8, RecordRow)> = self
                 .hosts
@@ -265,7 +265,7 @@ mod tests {
             }
             for (name, whole) in &model.sent {
                 let end = &model.hosts[0][name];
-                // No destroyed record comes back by itself, and none that was made stricter ends less strict.
+                // A deleted record never reappears without a restore, and strictness never decreases.
                 let (end, whole) = (&end.record.header, &whole.record.header);
                 prop_assert!(end.returns() >= whole.returns());
                 if end.returns() == whole.returns() {

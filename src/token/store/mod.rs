@@ -1,9 +1,14 @@
-//! Encrypted records in one SQLite file. Knows bytes, ids and versions; nothing of PKCS#11.
+//! The record store: encrypted records in one SQLite file. It deals in bytes, ids and versions, and is independent of
+//! PKCS#11.
 //!
-//! Contract: a `write` that returned Ok is on disk, and survives kill -9 and a loss of power. A `write` that failed
-//! changed nothing. A record that was altered, dropped, added or replaced by an older copy is noticed when it is read
-//! and by `verify`, and never served. Many processes may have the same file open. docs/file-format.md describes the
-//! format, and `format.rs` has its version.
+//! Guarantees:
+//! * A `write` that returned `Ok` is on disk, and survives `kill -9` and power failure. A failed `write` changes
+//!   nothing.
+//! * A record that was modified, deleted, added or rolled back outside the store is detected on read and by `verify`,
+//!   and is never returned.
+//! * Many processes may have the same file open.
+//!
+//! docs/file-format.md describes the format, and `format.rs` defines its version.
 
 mod bulk_read;
 mod busy;
@@ -84,55 +89,55 @@ use strongroom_base::lock::Mutex;
 use strongroom_crypto::Secret;
 use writing::Writer;
 
-/// What changed since some point.
+/// The records changed since a given position in the change log.
 #[derive(Clone, Debug, Default)]
 pub struct Changes {
-    /// Pass this to the next call.
+    /// The current position in the change log. Pass it to the next call.
     pub upto: u64,
     pub records: Vec<(Kind, Id)>,
-    /// The change log does not reach back to that point: discard everything that was cached.
+    /// Set if the change log does not reach back to that position. The caller must then discard all cached records.
     pub reset: bool,
 }
 
-/// A record, its row, and its data key as wrapped for one holder, if there is one.
+/// A record, its row id, and its data key wrapped for one grantee, if any.
 pub type RecordWithKey = (Record, RowId, Option<Vec<u8>>);
 
-/// What a transaction survives once it has returned Ok.
+/// The durability of a transaction that has returned `Ok`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Commit {
-    /// kill -9 and the loss of power.
+    /// Survives `kill -9` and power failure.
     Durable,
-    /// kill -9. A loss of power may undo the last commits of this kind. It never undoes a commit and keeps a later one,
-    /// of whatever kind. For data that is also kept elsewhere, and can be read from there again.
+    /// Survives `kill -9`. A power failure may lose the most recent such commits, but never loses one while keeping a
+    /// later commit of any kind. For data that can be fetched again from elsewhere.
     InOrder,
 }
 
-/// What `verify` found.
+/// The result of `verify`.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
     pub records: u64,
-    /// Entries of the audit log.
+    /// Number of audit log entries.
     pub entries: u64,
-    /// One sentence per fault; empty when all is well.
+    /// One message per problem found; empty if the file is intact.
     pub faults: Vec<String>,
 }
 
-/// How long a removal waits for readers to finish: only then can SQLite's log be emptied of what was removed.
+/// How long a deletion waits for readers to finish, so that the deleted data can be purged from the WAL.
 const READERS: Duration = Duration::from_millis(50);
 
 const NO_TRACES: u8 = 0;
-/// A process that was killed may have left removed data in the log. No write waits for readers to clear it.
+/// A killed process may have left deleted data in the WAL. Writes do not wait for readers in order to purge it.
 const OTHERS: u8 = 1;
-/// This process removed data that is still in the log, for example because somebody was reading.
+/// Data deleted by this process is still in the WAL, for example because a reader was active.
 const OURS: u8 = 2;
 
-/// How often a read starts over because other processes changed the file meanwhile.
+/// Attempt limit for a read that has to restart because other processes changed the file.
 const LOOKS: u32 = 100;
 
-/// No data version.
+/// Sentinel for "no data version".
 const NEVER: i64 = -1;
 
-/// Counts the connections that this process opens.
+/// Returns the next value of a process-wide counter of opened connections.
 fn next_opening() -> u32 {
     static OPENINGS: AtomicU32 = AtomicU32::new(0);
     OPENINGS.fetch_add(1, Ordering::Relaxed).wrapping_add(1)
@@ -143,21 +148,22 @@ pub struct Store {
     keys: Keys,
     reader: Mutex<Option<Reader>>,
     writer: Mutex<Option<Writer>>,
-    /// How many threads wait for their turn to write.
+    /// Number of threads waiting to write.
     coming: AtomicU32,
-    /// The root of the state digest that was last compared with all buckets.
+    /// The state digest root that was most recently verified against all buckets.
     proven: Mutex<Option<Sum>>,
-    /// The number of the reading connection ([`next_opening`]).
+    /// The serial number of the read connection ([`next_connection_serial`]).
     opening: AtomicU32,
-    /// Tells apart the files that a process opens one after the other.
+    /// Distinguishes the stores that a process opens over time.
     number: u32,
-    /// The data version at which the file was last seen to hold the token that was opened, or [`NEVER`].
+    /// The data version at which the file was last confirmed to hold the opened token, or [`NO_DATA_VERSION`].
     current: AtomicI64,
-    /// Whether SQLite's log may still hold removed data: [`NO_TRACES`], [`OTHERS`], [`OURS`].
+    /// Whether the WAL may still hold deleted data: [`NO_RESIDUE`], [`FOREIGN_RESIDUE`] or [`OWN_RESIDUE`].
     traces: AtomicU8,
     /// Set by [`Store::expect_more`].
     many: AtomicBool,
-    /// Declared after the connections, so that it is dropped after them: it ends this process's claim to the file.
+    /// Declared after the connections so that it is dropped after them: dropping it releases this process's claim on
+    /// the file.
     link: Link,
 }
 
@@ -166,19 +172,19 @@ impl Store {
         self.link.read_only()
     }
 
-    /// Differs from the number of any file that this process opened before.
+    /// Returns an id that differs from that of every store opened earlier in this process.
     pub fn number(&self) -> u32 {
         self.number
     }
 
-    /// Runs `work` on the reading connection, in one read transaction. Runs it again if another process changed the
-    /// file meanwhile and SQLite could not keep that from the reader.
+    /// Runs `f` in one read transaction. Retries if another process changed the file meanwhile and SQLite could not
+    /// isolate the reader from that.
     fn read<T>(&self, mut work: impl FnMut(&Connection) -> Result<T>) -> Result<T> {
         self.with_reader(|reader| reader.read(&mut work))
     }
 
-    /// Runs `look` on the reading connection. While it gives `None`, the connection is closed and opened again. So is
-    /// one whose descriptors the program has closed.
+    /// Runs `attempt` on the read connection. Reopens the connection and retries if it returns `None`, or if the
+    /// application has closed the connection's descriptors.
     fn with_reader<T>(&self, mut look: impl FnMut(&Reader) -> Option<Result<T>>) -> Result<T> {
         let _gate = GATE.read();
         let mut slot = self.reader.lock();
@@ -194,14 +200,13 @@ impl Store {
             {
                 return seen;
             }
-            // Closed before the next one is opened: POSIX locks belong to the process, and do not tell its connections
-            // apart.
+            // Close it before opening the next one: POSIX locks are per process, not per connection.
             *slot = None;
         }
         Err(self.link.never_at_rest())
     }
 
-    /// Closes a reading connection that was opened read-only. It would keep this process from writing.
+    /// Closes the read connection if it was opened read-only, since it would prevent this process from writing.
     pub fn stop_reading_only(&self) {
         if self.link.reads_only() {
             *self.reader.lock() = None;
@@ -221,7 +226,7 @@ impl Store {
         Ok(Some((record, row)))
     }
 
-    /// Compares the root of the state digest with all buckets, unless this root was the last one compared.
+    /// Verifies the state digest root against all buckets, unless this root was the last one verified.
     fn check_root(&self, connection: &Connection) -> Result<()> {
         let root = digest::State::load(connection, &self.keys)?.root;
         if *self.proven.lock() != Some(root) {
@@ -235,7 +240,7 @@ impl Store {
         Ok(())
     }
 
-    /// As `load`, together with the record's row and the data key as wrapped for a holder.
+    /// Like `load`, but also returns the row id and the data key wrapped for `grantee`.
     pub fn load_with_key(&self, kind: Kind, id: Id, holder: Id) -> Result<Option<RecordWithKey>> {
         self.read(|connection| {
             let record = self.load_in(connection, kind, id)?;
@@ -245,26 +250,26 @@ impl Store {
         })
     }
 
-    /// A user's private objects in two lists, each by [`RowId`]. The first has those that the user owns and whose wrapped
-    /// data key is `own_length` bytes long. The second has the user's other objects, and those with the term `shared`.
+    /// Returns a user's private objects in two lists, each sorted by [`RowId`]. The first has the objects that the user
+    /// owns and whose wrapped data key is `own_length` bytes long. The second has the user's other objects, and those
+    /// with the term `shared`.
     pub fn objects_of(&self, user: Id, own_length: usize, shared: &Term) -> Result<(Vec<Id>, Vec<Id>)> {
         self.read(|connection| search::objects_of(connection, &self.keys, user, own_length, shared))
     }
 
-    /// As `find`, but gives only the ids. Takes half the time when there are very many.
+    /// Like `find`, but returns only the ids. Twice as fast for large results.
     pub fn ids(&self, kind: Kind, scopes: &[Id], terms: &[Term]) -> Result<Vec<Id>> {
         self.read(|connection| find(connection, &self.keys, kind, scopes, terms))
     }
 
-    /// A number that changes with every commit to the file, by whatever process, and with a fork. Takes 2 microseconds.
+    /// Returns a value that changes with every commit by any process, and after a fork. Takes 2 microseconds.
     pub fn data_version(&self) -> Result<i64> {
         let version = self.with_reader(Reader::data_version)?;
-        // SQLite counts in 32 bits and starts again with each connection, so after a fork its number alone could
-        // repeat.
+        // SQLite's counter has 32 bits and restarts with each connection, so by itself it could repeat after a fork.
         Ok((i64::from(self.opening.load(Ordering::Relaxed)) << 32) | version)
     }
 
-    /// Whether the file still holds the token that was opened: another process may have made it anew.
+    /// Returns whether the file still holds the token that was opened. Another process may have reinitialised it.
     pub fn is_current(&self) -> Result<bool> {
         self.current_version().map(|version| version.is_some())
     }
@@ -281,17 +286,17 @@ impl Store {
         Ok(same.then_some(version))
     }
 
-    /// The records that changed after `since`. With `u64::MAX`, only the present point.
+    /// Returns the records changed after position `since`. With `u64::MAX`, returns only the current position.
     pub fn changes(&self, since: u64) -> Result<Changes> {
         self.read(|connection| change::changes(connection, &self.keys, since))
     }
 
-    /// Reads everything and compares it with the state digest. Never changes the file.
+    /// Verifies the whole file against the state digest. Never modifies the file.
     pub fn verify(&self) -> Result<Report> {
         self.verify_watched(&mut |_, _| {})
     }
 
-    /// As [`Store::verify`]. Calls `watch` with the number of records done and the number of all records.
+    /// Like [`Store::verify`], calling `progress` with the number of records verified and the total.
     pub fn verify_watched(&self, watch: &mut dyn FnMut(u64, u64)) -> Result<Report> {
         self.read(|connection| verify::verify(connection, &self.keys, watch))
     }
@@ -328,7 +333,7 @@ impl ReadRecords for Store {
         self.know_epoch_of(record)?;
         let ring = self.keys.ring();
         seal::open(&self.keys, record, key).or_else(|error| {
-            // Another process may have restored a backup that has another secret for the same epoch.
+            // Another process may have restored a backup with a different secret for the same epoch.
             self.refresh()?;
             if std::ptr::eq(ring, self.keys.ring()) {
                 return Err(error);
@@ -340,7 +345,7 @@ impl ReadRecords for Store {
 
 impl Drop for Store {
     fn drop(&mut self) {
-        // While the connections are open: a log whose name was removed would be lost with the last of them.
+        // Do this while the connections are open: an unlinked WAL is lost when the last one closes.
         self.save_log_at_end();
         self.refill_reserve();
     }

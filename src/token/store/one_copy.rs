@@ -1,11 +1,12 @@
-//! A token file is open in one copy of this library per process.
+//! Ensures that only one copy of this library in a process has a given token file open.
 //!
-//! POSIX locks belong to a process: two SQLite copies in it (the module loaded under two names, or by
-//! dlmopen) do not exclude each other, and when one closes the file the locks of the other are gone.
-//! Both then write one log at the same time, or one removes the log under the other: commits are
-//! lost. So the first to open a file claims it with a mark: an empty memory file whose name says which
-//! process and which token file. Every copy in the process can read the names of the process's
-//! descriptors, nobody else can add one, and the kernel closes them when the process ends.
+//! POSIX locks are per process. Two copies of SQLite in one process (the module loaded under two names, or with
+//! `dlmopen`) do not exclude each other, and when one closes the file, the other loses its locks. Both then write to
+//! the WAL at once, or one deletes it while the other uses it, and commits are lost.
+//!
+//! The first copy to open a file therefore claims it with a marker: an empty memfd whose name identifies the process
+//! and the token file. Every copy can list the process's descriptors, no other process can add one, and the kernel
+//! closes them on exit.
 
 use super::last_close::move_log;
 use rustix::fs::{MemfdFlags, memfd_create};
@@ -21,17 +22,17 @@ use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::locked;
 use strongroom_crypto::random;
 
-/// The files that this copy holds, by name.
+/// The markers that this copy of the library holds, by name.
 static HELD: Mutex<Vec<(String, Arc<Mark>)>> = Mutex::new(Vec::new());
 
-/// How often two copies that want a file at the same moment step back for each other.
+/// Attempt limit for when two copies claim a file at the same time and both back off.
 const TRIES: usize = 10;
 
-/// A descriptor that says by its name that a file is claimed.
+/// A memfd whose name marks a token file as claimed.
 struct Mark {
     file: Option<File>,
-    /// Device and inode of the memory file. A program that closes every descriptor may use the number again for a file
-    /// of its own.
+    /// Device and inode of the memfd. An application that closes all descriptors may reuse the descriptor number for
+    /// another file.
     is: (u64, u64),
 }
 
@@ -41,7 +42,7 @@ fn identity(file: &File) -> std::io::Result<(u64, u64)> {
 
 impl Mark {
     fn make(name: &str) -> std::io::Result<Mark> {
-        // Hardened systems require the flag that this file is never executed; older kernels do not know it.
+        // Hardened systems require `NOEXEC_SEAL`; older kernels do not support it.
         let file = memfd_create(name, MemfdFlags::CLOEXEC | MemfdFlags::NOEXEC_SEAL)
             .or_else(|_| memfd_create(name, MemfdFlags::CLOEXEC))?;
         let file = File::from(file);
@@ -76,7 +77,7 @@ impl Drop for Mark {
     }
 }
 
-/// A share in this copy's claim to a file. The claim ends with its last share.
+/// A reference to this library copy's claim on a file. The claim is released with its last reference.
 #[derive(Default)]
 pub struct OneCopy(Mutex<Option<Share>>);
 
@@ -87,10 +88,10 @@ struct Share {
 }
 
 impl OneCopy {
-    /// Claims the file that lies at this path now, for the process that runs now (a forked child is another one).
-    /// `TokenNotRecognized` if another copy in the process has it.
+    /// Claims the file currently at `path` for the current process (a forked child must claim it again). Returns
+    /// `TokenNotRecognized` if another copy of the library in this process has claimed it.
     pub fn take(&self, path: &Path) -> Result<()> {
-        // If there is no file, opening it reports that better.
+        // If the file is missing, opening it will give a better error.
         let Ok(file) = fs::metadata(path) else { return Ok(()) };
         let name = name(file.dev(), file.ino());
         let mut share = locked(&self.0);
@@ -120,7 +121,7 @@ impl OneCopy {
     }
 }
 
-/// Makes a mark with this name; `None` if another copy has one.
+/// Creates a marker with this name. Returns `None` if another copy of the library has one.
 fn alone(name: &str) -> std::io::Result<Option<Mark>> {
     for _ in 0..TRIES {
         let mark = Mark::make(name)?;
@@ -142,15 +143,15 @@ impl Drop for OneCopy {
     }
 }
 
-/// Gives a share back. With the last one the mark is removed, before any other thread can look for it. `end` is what
-/// this process does last with the file.
+/// Releases a reference. The last one removes the marker, before any other thread can look for it. `on_last_close` is
+/// this process's final action on the file.
 fn give_back(share: Option<Share>, end: impl FnOnce(&Path)) {
     let Some(Share { name, mark, path }) = share else { return };
     let mut held = locked(&HELD);
-    // One reference is this share's, the other one the list's.
+    // One reference is the one being released; the other belongs to `HELD`.
     if Arc::strong_count(&mark) <= 2 {
-        // In a forked child this is the parent's share, and the parent still uses the file.
-        // If the program closed this mark, other shares may have the file open under a new one.
+        // In a forked child this reference is the parent's, and the parent still uses the file. If the application
+        // closed this marker, other references may have the file open under a new one.
         let is_newer = |known: &Arc<Mark>| !Arc::ptr_eq(known, &mark) && known.is_there();
         let is_last = !held.iter().any(|(other, known)| *other == name && is_newer(known));
         if is_last && name.starts_with(&this_process()) {
@@ -173,8 +174,8 @@ fn refused(path: &Path) -> Error {
         "{}: open in another copy of Strongroom in this process; two copies would destroy it, load one",
         path.display()
     );
-    // This happens by mistake, and there may be no log: so it goes to standard error too. Only once, because clients
-    // try again and again.
+    // This is a configuration mistake and logging may be off, so also print it to standard error. Print it only once,
+    // because clients keep retrying.
     static SAID: AtomicBool = AtomicBool::new(false);
     if !SAID.swap(true, Ordering::Relaxed) {
         complain(&text);
@@ -182,11 +183,11 @@ fn refused(path: &Path) -> Error {
     Error::TokenNotRecognized.because(text)
 }
 
-/// The name of a mark, the same in all copies in this process. It has the process's number and start time, because a
-/// forked child inherits the marks of its parent, and numbers of processes are used again.
+/// Returns the marker name, which is the same for all library copies in this process. It includes the PID and process
+/// start time, because a forked child inherits its parent's markers and PIDs are reused.
 fn name(device: u64, inode: u64) -> String {
     let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
-    // The program's name, in parentheses, may hold blanks; the start time is the 20th field after it.
+    // The command name, in parentheses, may contain spaces; the start time is the 20th field after it.
     let start =
         stat.rsplit_once(')').and_then(|(_, rest)| rest.split_whitespace().nth(19)).unwrap_or_default();
     format!("{}{start} {device:x}:{inode:x}", this_process())
@@ -219,7 +220,7 @@ mod tests {
         OneCopy::default().take(file.path()).unwrap();
     }
 
-    /// Anybody on the machine can take the name of a socket, so a socket with the mark's name claims nothing.
+    /// Any local user can bind an abstract socket name, so a socket with the marker's name must not count as a claim.
     #[test]
     fn a_mark_of_another_name_or_kind_is_nobodys_claim() {
         use std::os::linux::net::SocketAddrExt;

@@ -1,4 +1,4 @@
-//! Making a token's file, replacing what is in it, and opening it.
+//! Creating, reinitialising and opening a token file.
 
 use super::connection::{self, GATE};
 use super::provider::{self, Provider};
@@ -14,15 +14,18 @@ use strongroom_crypto::Secret;
 use strongroom_model::config::SlotConfig;
 
 impl Store {
-    /// Whether there is a file. Also true where this user may not look: opening the file then gives the reason.
+    /// Returns whether a non-empty token file exists. Also true if permission is denied, so that opening the file
+    /// reports that error.
     pub fn exists(config: &SlotConfig) -> bool {
         let found = std::fs::metadata(&config.path);
         found.map_or_else(|error| error.kind() == std::io::ErrorKind::PermissionDenied, |file| file.len() > 0)
     }
 
-    /// Makes a new file with the records that `first` writes, all or nothing. Also makes a missing key file, with mode
-    /// 0600. A present file is replaced by a new, empty token with a new file key, in one transaction. Other processes
-    /// that have it open then find that their keys open nothing.
+    /// Atomically creates a token file with the records that `populate` writes. Also creates the key file, with mode
+    /// 0600, if it is missing.
+    ///
+    /// An existing file is reinitialised in one transaction, as an empty token with a new file key. The keys of other
+    /// processes that have it open then no longer decrypt anything.
     pub fn create(config: &SlotConfig, first: impl FnOnce(&mut Change<'_>) -> Result<()>) -> Result<Store> {
         Self::create_with(config, Keys::random()?, first)
     }
@@ -35,8 +38,9 @@ impl Store {
         Self::create_under(config, keys, &provider::material_or_new(&config.seal)?, first)
     }
 
-    /// `FunctionFailed` if, once the present file is locked, the configured key or passphrase is not `material` any
-    /// more. Somebody has exchanged it meanwhile, and `material` would not open the new token later.
+    /// Creates the token, sealed with `material`. Returns `FunctionFailed` if the configured key or passphrase no
+    /// longer equals `material` once the existing file is locked: it was rotated concurrently, and the new token could
+    /// not be opened later.
     pub(super) fn create_under(
         config: &SlotConfig,
         keys: Keys,
@@ -63,7 +67,7 @@ impl Store {
         Self::make(config, keys, &wrapping, first)
     }
 
-    /// A new file with these keys, whole or not at all.
+    /// Atomically creates a new file with these keys.
     pub(super) fn make(
         config: &SlotConfig,
         keys: Keys,
@@ -79,15 +83,16 @@ impl Store {
         Ok(Store::with(link, keys))
     }
 
-    /// Opens a token's file. The time does not grow with the number of records. Errors, each logged with what to do:
-    /// `TokenNotRecognized` (the key or passphrase is missing, unreadable or wrong; the file is not ours, or of a newer
-    /// format), `DeviceError` (damaged). If the file or its folder cannot be written, or the disk is full, the token is
-    /// opened for reading.
+    /// Opens a token file, in time independent of the number of records. The token is opened read-only if the file or
+    /// its directory is not writable, or the disk is full.
+    ///
+    /// Errors, each logged with advice: `TokenNotRecognized` if the key or passphrase is missing, unreadable or wrong,
+    /// or the file is not a token file or has a newer format; `DeviceError` if it is corrupt.
     pub fn open(config: &SlotConfig) -> Result<Store> {
         let _gate = GATE.read();
         for _ in 0..LOOKS {
             let (link, reader) = Link::open(config)?;
-            // Not in a transaction, because this reads the file again while somebody exchanges the seal key.
+            // Not in a transaction, because unsealing rereads the file if the seal key is being rotated.
             let keys = wrapping::unseal(reader.connection(), config);
             if reader.is_current() {
                 let store = Store::with(link, keys?);

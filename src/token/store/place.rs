@@ -1,4 +1,4 @@
-//! Checks that a token's file lies in a suitable place, and that it still lies there.
+//! Checks that a token file's location is safe to use, and that the file has not been moved or replaced.
 
 use super::file_system::{is_mounted_apart, network_of};
 use super::real_path;
@@ -15,14 +15,14 @@ use strongroom_model::config::SlotConfig;
 /// Device and inode of a file.
 pub type FileId = (u64, u64);
 
-/// `DeviceRemoved` if the opened file is not at its path any more: what is written to it now would be lost with it, and
+/// Returns `DeviceRemoved` if the opened file is no longer at its path. Later writes would be lost with the file, and
 /// SQLite would not notice.
 pub fn still_there(path: &Path, opened: Option<FileId>) -> Result<()> {
     let why = match identity(path) {
         Ok(now) if opened.is_none_or(|file| file == now) => return Ok(()),
         Ok(_) => "another file lies there now; programs that use it have to be started anew",
         Err(error) if error.kind() == ErrorKind::NotFound => "was removed",
-        // A process that has changed its user may not be able to see the file any more.
+        // A process that has changed its uid may no longer be able to see the file.
         Err(_) => return Ok(()),
     };
     Err(Error::DeviceRemoved.because(format_args!("{}: {why}", path.display())))
@@ -32,8 +32,8 @@ pub fn identity(path: &Path) -> std::io::Result<FileId> {
     fs::metadata(path).map(|file| (file.dev(), file.ino()))
 }
 
-/// `TokenNotRecognized`, with the reason and the way out, if a token's file could lose data in this place. There need
-/// not be a file yet.
+/// Returns `TokenNotRecognized`, with the reason and a remedy, if a token file could lose data at the configured path.
+/// The file need not exist yet.
 pub fn check(slot: &SlotConfig) -> Result<()> {
     match obstacle(&slot.path, slot.one_host_only) {
         Some(why) => Err(refused(Error::TokenNotRecognized, format!("{}: {why}", slot.path.display()))),
@@ -42,7 +42,7 @@ pub fn check(slot: &SlotConfig) -> Result<()> {
 }
 
 fn obstacle(path: &Path, one_host_only: bool) -> Option<String> {
-    // SQLite follows links, and puts its log beside the file that they lead to.
+    // SQLite follows symlinks, and puts the WAL next to the target.
     let found = real_path(path).and_then(|file| fs::metadata(&file).map(|found| (file, found)));
     let folder = match found {
         Ok((_, found)) if found.is_dir() => {
@@ -71,7 +71,7 @@ fn obstacle(path: &Path, one_host_only: bool) -> Option<String> {
     ))
 }
 
-/// Which folder above a file keeps this user out, and whose it is.
+/// Describes the ancestor directory that this user cannot enter, and its owner.
 fn closed_folder(path: &Path) -> String {
     let closed = path.ancestors().skip(1).find_map(|folder| Some((folder, fs::metadata(folder).ok()?)));
     let Some((folder, found)) = closed else { return "its folder cannot be looked into".into() };
@@ -85,7 +85,7 @@ fn closed_folder(path: &Path) -> String {
     )
 }
 
-/// The folder that a file will lie in, or the nearest one above it that exists.
+/// Returns the nearest existing ancestor directory of `path`.
 fn nearest_folder(path: &Path) -> Option<PathBuf> {
     let above = path.ancestors().skip(1).map(|folder| match folder.as_os_str().is_empty() {
         true => Path::new("."),
@@ -94,8 +94,8 @@ fn nearest_folder(path: &Path) -> Option<PathBuf> {
     above.filter_map(|folder| real_path(folder).ok()).find(|folder| folder.is_dir())
 }
 
-/// An error in the way a token was set up. Where there is no log, the reason goes to standard error, for the person who
-/// set it up. It goes there only once, because clients try again and again.
+/// Reports a setup error. If logging is off, the reason is printed to standard error for the administrator. Each reason
+/// is printed only once, because clients keep retrying.
 pub fn refused(error: Error, why: String) -> Error {
     static SAID: Mutex<Vec<String>> = Mutex::new(Vec::new());
     let mut said = locked(&SAID);

@@ -1,10 +1,10 @@
-//! A lock on a file that belongs to this process, and to none of its children. It ends with the process, even if other
+//! An exclusive file lock that child processes do not inherit. It is released when the process exits, even if other
 //! processes still have its descriptors.
 //!
-//! A lock by flock belongs to an open file, which a forked child has, too: a worker that outlives its parent would hold
-//! the parent's lock for ever. POSIX record locks belong to the process. But they are gone when the process closes the
-//! file anywhere, and they do not keep two threads apart. So all locks that this process holds are in one list, and a
-//! file that is in the list is not opened again.
+//! A `flock` lock belongs to the open file description, which a forked child shares: a worker that outlives its parent
+//! would hold the parent's lock forever. POSIX record locks belong to the process, but they are released when the
+//! process closes any descriptor of the file, and they do not exclude other threads. So all locks of this process are
+//! tracked in one list, and a file in that list is never opened a second time.
 
 use super::connection::io;
 use super::new_file::make_file;
@@ -23,16 +23,17 @@ use strongroom_base::lock::locked;
 static HELD: Mutex<Vec<Held>> = Mutex::new(Vec::new());
 
 struct Held {
-    /// A forked child inherits the list, and none of the locks.
+    /// The PID that took the lock. A forked child inherits the list, but none of the locks.
     process: u32,
     is: (u64, u64),
-    /// Tells apart the locks that this process takes on one file, one after the other.
+    /// Distinguishes successive locks that this process takes on one file.
     serial: u64,
     file: Option<File>,
 }
 
 impl Held {
-    /// A program that closes every descriptor has released the lock, and may have reused the number for its own file.
+    /// Returns whether the descriptor still refers to the lock file. An application that closes all descriptors
+    /// releases the lock, and may reuse the number.
     fn is_open(&self) -> bool {
         let now = self.file.as_ref().and_then(|file| file.metadata().ok());
         now.is_some_and(|now| (now.dev(), now.ino()) == self.is)
@@ -48,7 +49,7 @@ impl Drop for Held {
     }
 }
 
-/// Released when dropped.
+/// An exclusive lock on a file, released when dropped.
 #[derive(Debug)]
 pub struct ProcessLock {
     process: u32,
@@ -66,14 +67,14 @@ fn held() -> MutexGuard<'static, Vec<Held>> {
 }
 
 impl ProcessLock {
-    /// Takes the lock of a token, and makes its file if there is none. `None` while somebody has the lock, in this process
-    /// or in another.
+    /// Acquires the lock at `path`, creating the lock file if needed. Returns `None` if the lock is held, by this
+    /// process or another.
     pub fn take(path: &Path, token: &Path) -> Result<Option<ProcessLock>> {
         let mut held = held();
         if identity(path).is_some_and(|is| held.iter().any(|one| one.is == is)) {
             return Ok(None);
         }
-        // Fails if there is one, which is opened then.
+        // Fails if the file exists, in which case it is simply opened.
         let _ = make_file(path, 0o600, Some(token));
         let file = OpenOptions::new().read(true).write(true).open(path).map_err(|e| io(path, &e))?;
         match fcntl_lock(&file, FlockOperation::NonBlockingLockExclusive) {
@@ -88,7 +89,7 @@ impl ProcessLock {
         Ok(Some(ProcessLock { process, serial }))
     }
 
-    /// The process that has the lock; `Some(0)` for one whose number means nothing here, as in another container.
+    /// Returns the PID of the lock holder. `Some(0)` means a process in another PID namespace, such as a container.
     pub fn holder(path: &Path) -> Option<u32> {
         let held = held();
         let is = identity(path)?;
@@ -117,7 +118,7 @@ pub fn fork_guard() -> ForkGuard {
     ForkGuard(locked(&HELD))
 }
 
-/// In a forked child: closes its copies of the parent's files. The parent's locks stay.
+/// In a forked child, closes the inherited descriptors of the parent's lock files. The parent keeps its locks.
 pub fn forget_parents() {
     drop(held());
 }

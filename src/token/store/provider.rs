@@ -1,10 +1,10 @@
-//! Seal providers, which give a token's seal key: from a key file, from a credential of systemd, or as a passphrase.
-//! The bytes that they give are called material, and are stretched here into the key that wraps the file key.
-//! `wrapping.rs` handles the wrappings in the token's file.
+//! Seal providers: the sources of a token's seal key, which are a key file, a systemd credential or a passphrase. A
+//! provider supplies key *material*, from which a KDF derives the key that wraps the file key. `wrapping.rs` manages
+//! the key slots in the token file.
 //!
-//! A credential has the same content as a key file, and both are one provider in the token's file: only the
-//! configuration says which of the two it is. To add a provider: a number in [`Provider`], an arm in [`material`] and
-//! in [`Provider::stretch`], an option in `config`.
+//! A credential has the same content as a key file, and the token file records both as the same provider; only the
+//! configuration distinguishes them. To add a provider, add a variant to [`SealProvider`], an arm to [`material`] and
+//! to [`SealProvider::derive_key`], and an option to `config`.
 
 use super::connection::io;
 use super::draft::{draft_of, sync_folder};
@@ -20,11 +20,11 @@ use strongroom_model::config::{PassphraseSource, SealConfig, password_in, read_s
 const FIRST_LINE: &str =
     "# Strongroom seal key. Whoever has this and the token's file can try passwords. Keep a copy.\n";
 
-/// The kind of key that a wrapping is under, with its number in the file.
+/// The kind of secret that protects a key slot. The discriminant is stored in the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Provider {
-    /// 32 random bytes, of a key file or a credential.
+    /// 32 random bytes, from a key file or a credential.
     Key = 1,
     Passphrase = 2,
 }
@@ -49,7 +49,8 @@ impl Provider {
         }
     }
 
-    /// The wrapping key for this material. `memory_kib` and `passes` are for Argon2id, which only a passphrase needs.
+    /// Derives the wrapping key from this material. `memory_kib` and `passes` are Argon2id parameters, used only for
+    /// passphrases.
     pub fn stretch(self, material: &Secret, salt: &[u8; 16], memory_kib: u32, passes: u32) -> Result<Secret> {
         match self {
             Provider::Key => Ok(derive::hkdf_sha256(salt, material, b"strongroom key file", 32)),
@@ -58,7 +59,7 @@ impl Provider {
     }
 }
 
-/// Where a configuration's seal key lies, for messages.
+/// Describes the source of the configured seal key, for messages.
 pub fn described(config: &SealConfig) -> String {
     match config {
         SealConfig::KeyFile(path) => format!("key file {}", path.display()),
@@ -70,13 +71,12 @@ pub fn described(config: &SealConfig) -> String {
     }
 }
 
-/// The material of the configured provider: the 32 bytes of a key, or the bytes of a passphrase. `TokenNotRecognized`
-/// if it is missing or invalid, with the reason in the log.
+/// Loads the configured key material: a 32-byte key, or the bytes of a passphrase. Returns `TokenNotRecognized`, and
+/// logs the reason, if it is missing or invalid.
 pub fn material(config: &SealConfig) -> Result<Secret> {
     match config {
         SealConfig::KeyFile(path) => key_in(path, forbidden_bits),
-        // systemd gives the service's user access by an access control list, which shows in the group's bits of the
-        // mode.
+        // systemd grants the service's user access through an ACL, which shows up in the group permission bits.
         SealConfig::Credential { name, folder } => key_in(&credential(name, folder.as_deref())?, |_| 0o007),
         SealConfig::Passphrase(PassphraseSource::File(path)) => {
             passphrase(password_in(read_small(path).map_err(|e| unreadable(path, &e))?))
@@ -89,8 +89,8 @@ pub fn material(config: &SealConfig) -> Result<Secret> {
     }
 }
 
-/// The undecoded bytes of a passphrase file, if they differ from its [`material`]. Builds up to 02bb76b sealed tokens with
-/// those, byte-order mark and UTF-16 included.
+/// Returns the raw bytes of a passphrase file if they differ from the decoded passphrase ([`material`]). Builds up to
+/// 02bb76b sealed tokens with the raw bytes, including any byte-order mark or UTF-16 encoding.
 pub fn undecoded_material(config: &SealConfig) -> Option<Secret> {
     let SealConfig::Passphrase(PassphraseSource::File(path)) = config else { return None };
     let bytes = read_small(path).ok()?;
@@ -98,7 +98,7 @@ pub fn undecoded_material(config: &SealConfig) -> Option<Secret> {
     (undecoded != password_in(bytes)).then(|| Secret::from(undecoded))
 }
 
-/// As `material`, but makes a missing key file.
+/// Like `material`, but creates the key file if it is missing.
 pub fn material_or_new(config: &SealConfig) -> Result<Secret> {
     if let SealConfig::KeyFile(path) = config
         && !path.exists()
@@ -117,7 +117,7 @@ fn credential(name: &str, folder: Option<&Path>) -> Result<PathBuf> {
     })
 }
 
-/// A passphrase: these bytes without the newlines at their end.
+/// Turns bytes into a passphrase by stripping trailing newlines. An empty passphrase is rejected.
 pub fn passphrase(bytes: Vec<u8>) -> Result<Secret> {
     let secret = Secret::from(without_line_ends(bytes));
     if secret.is_empty() {
@@ -130,13 +130,13 @@ fn unreadable(path: &Path, error: &std::io::Error) -> Error {
     Error::TokenNotRecognized.because(format_args!("seal key {}: {error}", path.display()))
 }
 
-/// The bits that a secret's file may not have in its mode. As PostgreSQL takes keys: a file of root's may be read by
-/// its group, which is how service groups and Kubernetes lay them out.
+/// Returns the permission bits that a secret file must not have. As in PostgreSQL, a root-owned file may be
+/// group-readable, which is how service groups and Kubernetes provide secrets.
 pub fn forbidden_bits(file: &fs::Metadata) -> u32 {
     if file.uid() == 0 { 0o037 } else { 0o077 }
 }
 
-/// The 32 bytes of a key file that has none of the bits in its mode that `forbidden` names.
+/// Reads the 32-byte key from a key file. Rejects the file if it has any of the `forbidden` permission bits.
 fn key_in(path: &Path, forbidden: fn(&fs::Metadata) -> u32) -> Result<Secret> {
     let file = fs::metadata(path).map_err(|e| unreadable(path, &e))?;
     if file.mode() & forbidden(&file) != 0 {
@@ -166,7 +166,7 @@ fn decode_hex(line: &[u8]) -> Option<Secret> {
     Some(key)
 }
 
-/// The text of a key file with this key.
+/// Formats the contents of a key file.
 fn key_text(key: &Secret) -> Secret {
     let mut text = Secret::zeroed(FIRST_LINE.len() + 65);
     let (head, digits) = text.split_at_mut(FIRST_LINE.len());
@@ -184,13 +184,13 @@ fn make_key_file(path: &Path) -> Result<()> {
         make_folder(folder, None)?;
     }
     let text = key_text(&Secret::random(32)?);
-    // The file appears whole or not at all. Another process may be making it too: the first one wins.
+    // Create the file atomically. If another process is creating it too, the first one wins.
     let draft = draft_of(path);
     let linked = write_draft(&draft, &text).and_then(|()| fs::hard_link(&draft, path));
     let _ = fs::remove_file(&draft);
     match linked {
         Err(e) if e.kind() == std::io::ErrorKind::AlreadyExists => Ok(()),
-        // If a loss of power removed the name of the key file, the token would be lost too.
+        // Sync the directory: if a power failure lost the key file, the token would be lost too.
         other => other.and_then(|()| sync_folder(path)).map_err(|e| io(path, &e)),
     }
 }
@@ -201,7 +201,8 @@ fn write_draft(draft: &Path, text: &[u8]) -> std::io::Result<()> {
     file.sync_all()
 }
 
-/// New material in a file beside the one that it is to replace. The file is removed unless it was put in place.
+/// New seal key material, staged in a temporary file next to the file that it will replace. The temporary file is
+/// removed on drop unless it was installed.
 pub struct Successor {
     pub material: Secret,
     draft: PathBuf,
@@ -209,8 +210,8 @@ pub struct Successor {
 }
 
 impl Successor {
-    /// Writes a new key for a key file, or this passphrase for a passphrase file. Owner and mode stay as they are.
-    /// `ActionProhibited` for an environment variable or a credential, which cannot be written from here.
+    /// Stages a new random key for a key file, or `new_passphrase` for a passphrase file, preserving owner and mode.
+    /// Returns `ActionProhibited` for an environment variable or a credential, which this code cannot write.
     pub fn write(config: &SealConfig, new_passphrase: Option<Secret>) -> Result<Successor> {
         let (path, material, text) = match (config, new_passphrase) {
             (SealConfig::KeyFile(path), None) => {
@@ -229,14 +230,14 @@ impl Successor {
                 )));
             }
         };
-        // If the path is a symbolic link, the file that it leads to is exchanged.
+        // If the path is a symlink, its target is replaced.
         let place = super::real_path(path).map_err(|e| unreadable(path, &e))?;
         let successor = Successor { material, draft: draft_of(&place), place };
         successor.fill(&text).map_err(|e| io(&successor.place, &e))?;
         Ok(successor)
     }
 
-    /// Writes the new file. The users who could read the old one can read it, and nobody else.
+    /// Writes the temporary file, with the same owner, group and mode as the file that it replaces.
     fn fill(&self, text: &[u8]) -> std::io::Result<()> {
         let present = fs::metadata(&self.place)?;
         write_draft(&self.draft, text)?;
@@ -248,7 +249,7 @@ impl Successor {
         fs::File::open(&self.draft)?.sync_all()
     }
 
-    /// Puts the new file in the old one's place, durably. A reader sees either the old file or the new one.
+    /// Atomically and durably replaces the old file with the staged one.
     pub fn put_in_place(&self) -> Result<()> {
         let moved = fs::rename(&self.draft, &self.place);
         moved.and_then(|()| sync_folder(&self.place)).map_err(|e| io(&self.place, &e))

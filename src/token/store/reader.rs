@@ -1,8 +1,8 @@
-//! The connection that reads the token's file, and how it notices what others write.
+//! The read connection to the token file, and how it detects writes by other processes.
 //!
-//! SQLite keeps an index beside the log (`-shm`), which shows each commit. A process that may read the files but not
-//! write them can use this index, but cannot create one. Where there is none, SQLite shows it no commits. So it
-//! compares the files themselves: if one of them changed during a read, it reads again.
+//! SQLite announces commits through the WAL index (`-shm`). A process with read-only access can use an existing index,
+//! but cannot create one. Without an index it would see no new commits, so it compares file metadata instead, and
+//! repeats a read if any of the files changed during it.
 
 use super::connection::sql;
 use super::place::{FileId, identity};
@@ -14,10 +14,11 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use strongroom_base::error::{Error, Result};
 
-/// Two changes of a file within one tick of the kernel's clock have the same time; a tick takes up to 10 ms.
+/// Upper bound on the granularity of file timestamps. Two writes within one kernel tick (up to 10 ms) get the same
+/// time.
 const TICK: Duration = Duration::from_millis(20);
 
-/// The suffixes of SQLite's log and of the log's index.
+/// The file name suffixes of SQLite's WAL and WAL index.
 pub const LOG: &str = "-wal";
 const INDEX: &str = "-shm";
 
@@ -27,14 +28,14 @@ pub fn beside(path: &Path, suffix: &str) -> PathBuf {
     name.into()
 }
 
-/// The error that this process gets for such an access to a file. `None` if the access is allowed, or there is no such
-/// file.
+/// Returns the error that this process would get for this kind of access. `None` if it is allowed, or the file does not
+/// exist.
 fn hindrance(path: &Path, access: Access) -> Option<Errno> {
     accessat(CWD, path, access, AtFlags::EACCESS).err().filter(|error| *error != Errno::NOENT)
 }
 
-/// The error that keeps this process from writing the token now, if there is one: `ROFS` is a read-only mount or disk.
-/// Later the answer may be another.
+/// Returns the error that currently prevents this process from writing to the token, if any. `ROFS` means a read-only
+/// mount or disk. The result may change over time.
 pub fn hindrance_to_write(path: &Path) -> Option<Errno> {
     let files = [LOG, INDEX].map(|suffix| beside(path, suffix));
     let mut found = hindrance(path, Access::WRITE_OK);
@@ -45,7 +46,7 @@ pub fn hindrance_to_write(path: &Path) -> Option<Errno> {
     found.or_else(|| folder.and_then(|folder| hindrance(folder, Access::WRITE_OK)))
 }
 
-/// A file as it was at some moment: device, inode, length, and the time of its last change.
+/// A snapshot of a file's metadata: device, inode, length and ctime.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Mark {
     file: FileId,
@@ -60,7 +61,7 @@ impl Mark {
         Some(Mark { file, length: found.len(), changed: (found.ctime(), found.ctime_nsec()) })
     }
 
-    /// Whether the next change of the file will have another time than the last one, and so be noticed.
+    /// Returns whether the last change is old enough that the next one will get a different timestamp.
     fn is_settled(&self) -> bool {
         let (seconds, part) = self.changed;
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -70,7 +71,7 @@ impl Mark {
     }
 }
 
-/// The token's file, its log and the log's index.
+/// A metadata snapshot of the token file, the WAL and the WAL index.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Files {
     token: Option<Mark>,
@@ -84,29 +85,30 @@ impl Files {
         Files { token: Mark::of(path), log, index }
     }
 
-    /// Whether there is a log with an index.
+    /// Returns whether both the WAL and its index exist.
     pub fn have_index(&self) -> bool {
         self.log.is_some() && self.index.is_some()
     }
 
-    /// Whether the log may have commits that the token's file does not have.
+    /// Returns whether the WAL may hold commits that are not in the token file yet.
     pub fn have_log(&self) -> bool {
         self.log.is_some_and(|log| log.length > 0)
     }
 
-    /// Whether the next change of any of the files will be noticed.
+    /// Returns whether the next change to any of the files will be detectable.
     pub fn are_settled(&self) -> bool {
         [self.token, self.log, self.index].iter().flatten().all(Mark::is_settled)
     }
 }
 
-/// The log or index that this process may not read, if there is one. The newest changes are there.
+/// Returns the path of the WAL or WAL index if this process may not read it. The latest commits are stored there.
 pub fn hidden_beside(path: &Path) -> Option<PathBuf> {
     let files = [LOG, INDEX].map(|suffix| beside(path, suffix));
     files.into_iter().find(|file| hindrance(file, Access::READ_OK).is_some())
 }
 
-/// The error for such a hidden file: without it the token's own file may be out of date, so the token is refused.
+/// Returns the error for an unreadable WAL or WAL index. Without it the token file may be stale, so the token is
+/// rejected.
 pub fn refuse(path: &Path, hidden: &Path) -> Error {
     Error::DeviceError.because(format_args!(
         "{}: this user may not read it, and the newest changes are there: give it the group and the mode of {} (chgrp, chmod)",
@@ -115,18 +117,18 @@ pub fn refuse(path: &Path, hidden: &Path) -> Error {
     ))
 }
 
-/// How a reader notices changes.
+/// How a reader detects commits by other connections.
 enum Hears {
-    /// By an index that it can create itself.
+    /// Through the WAL index, which this process can create.
     AsWriter,
-    /// By the index that the writing processes keep. Has the ids of the token's file and of the index as they were
-    /// opened.
+    /// Through a WAL index maintained by other processes. Holds the ids of the token file and the index at the time of
+    /// opening.
     ByIndex([Option<FileId>; 2]),
-    /// By the files themselves, which were like this when the reader was opened.
+    /// By comparing file metadata with this snapshot, taken when the reader was opened.
     ByFiles(Files),
 }
 
-/// A connection that reads.
+/// A read connection to the token file.
 pub struct Reader {
     connection: Connection,
     path: PathBuf,
@@ -158,12 +160,12 @@ impl Reader {
         self.connection
     }
 
-    /// Whether the program has closed a descriptor that this reader depends on.
+    /// Returns whether the application has closed a descriptor that this reader depends on.
     pub fn is_revoked(&self) -> bool {
         super::vfs::is_revoked(&self.connection)
     }
 
-    /// Whether this reader still notices changes, and has missed none.
+    /// Returns whether this reader can still detect commits, and has missed none.
     pub fn is_current(&self) -> bool {
         match &self.hears {
             Hears::AsWriter => true,
@@ -172,8 +174,8 @@ impl Reader {
         }
     }
 
-    /// Runs `work` in one read transaction. `None` if the files changed in a way that SQLite cannot see: open a new
-    /// reader and read again.
+    /// Runs `f` in one read transaction. Returns `None` if the files changed in a way that SQLite cannot detect; the
+    /// caller must then retry with a new reader.
     pub fn read<T>(&self, work: impl FnOnce(&Connection) -> Result<T>) -> Option<Result<T>> {
         let reading = match Reading::begin(&self.connection) {
             Ok(reading) => reading,
@@ -187,8 +189,8 @@ impl Reader {
         self.is_current().then_some(result)
     }
 
-    /// SQLite's number for the state that this connection sees. It changes with each commit of another connection.
-    /// `None` as for `read`.
+    /// Returns SQLite's `data_version`, which changes with each commit by another connection. `None` has the same
+    /// meaning as for `read`.
     pub fn data_version(&self) -> Option<Result<i64>> {
         let version = (|| {
             let mut statement = self.connection.prepare_cached("PRAGMA data_version")?;
@@ -201,7 +203,7 @@ impl Reader {
     }
 }
 
-/// A read transaction. SQLite parses its commands once.
+/// Guard for a read transaction. Uses cached statements, so that `BEGIN` and `COMMIT` are parsed only once.
 struct Reading<'a>(&'a Connection);
 
 impl Reading<'_> {
@@ -221,7 +223,7 @@ fn with_index(path: &Path) -> [Option<FileId>; 2] {
     [identity(path).ok(), identity(&beside(path, INDEX)).ok()]
 }
 
-/// Whether SQLite can use the index. It cannot while a writer creates or repairs it.
+/// Returns whether SQLite can use the WAL index. It cannot while a writer is creating or recovering the index.
 fn begins(transaction: &Connection) -> bool {
     let look = transaction.prepare_cached("PRAGMA schema_version");
     look.and_then(|mut look| look.query_row([], |row| row.get::<_, i64>(0))).is_ok()

@@ -1,13 +1,13 @@
-//! A path without symbolic links, as `std::fs::canonicalize` gives it, but without the C library's `realpath`. That
-//! function allocates its answer with the program's allocator. If the program loaded this library with RTLD_DEEPBIND,
-//! the library would free the answer with another allocator.
+//! Resolves symlinks like `std::fs::canonicalize`, but without libc's `realpath`. That function allocates its result
+//! with the application's allocator. If this library was loaded with `RTLD_DEEPBIND`, it would free the result with a
+//! different allocator.
 
 use std::collections::VecDeque;
 use std::fs;
 use std::io::{Error, ErrorKind, Result};
 use std::path::{Component, Path, PathBuf};
 
-/// Linux's own limit.
+/// The same limit as in Linux.
 const MOST_LINKS: usize = 40;
 
 pub fn real_path(path: &Path) -> Result<PathBuf> {

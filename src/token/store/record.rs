@@ -1,23 +1,23 @@
-//! What a record is: its kind, its clear header and its encrypted body.
+//! The record type: a plaintext header, which includes the record's kind, and an encrypted body.
 
 use super::Id;
 use super::connection::sql;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
 
-/// What a record is.
+/// The type of a stored record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum Kind {
-    /// The token's own description (one).
+    /// The token's metadata. There is exactly one.
     Token = 1,
     User = 2,
     Object = 3,
-    /// What is left of a destroyed record in a cluster. Its flags hold the former kind.
+    /// A tombstone for a record deleted in a cluster. Its flags hold the former kind.
     Gone = 4,
     /// A member of the cluster.
     Member = 5,
-    /// The beginning of an epoch: its secret, encrypted for each member.
+    /// Starts an epoch. Holds the epoch's secret, encrypted for each member.
     Epoch = 6,
 }
 
@@ -37,31 +37,31 @@ impl Kind {
     }
 }
 
-/// The clear, authenticated part of a record.
+/// The plaintext, authenticated part of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
     pub kind: Kind,
     pub id: Id,
     /// Counts the changes of this record, from 1.
     pub version: u64,
-    /// The epoch in which the record was last encrypted; the store sets it. With `BodyKey::Seal`, the body is under the
-    /// secret of this epoch.
+    /// The epoch in which the record was last encrypted, set by the store. With `BodyKey::Seal`, the body's key is
+    /// derived from this epoch's secret.
     pub epoch: u32,
     /// The member that wrote this version; the token's own id on a single host.
     pub author: Id,
-    /// The user who owns a private object, or `Id::NONE` for a record that belongs to everybody. This is also the scope
-    /// of the record's search terms. A shared object has terms in the scopes of its sharers, too.
+    /// The owner of a private object, or `Id::NONE` for a record without an owner. This is also the scope of the
+    /// record's search terms. A shared object also has terms in its grantees' scopes.
     pub owner: Id,
-    /// If two hosts changed the record independently, these flags decide first which version stays: the one with the
-    /// greater [`Header::returns`], then with the greater [`Header::strictness`]. `token` gives strictness its meaning.
+    /// The first criteria in conflict resolution: the version with the greater [`Header::returns`] wins, then the one
+    /// with the greater [`Header::strictness`]. The `token` module defines what strictness means.
     pub flags: u32,
 }
 
-/// A record as it lies on disk.
+/// A record as stored on disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
     pub header: Header,
-    /// Encrypted.
+    /// The encrypted content.
     pub body: Vec<u8>,
 }
 
@@ -77,7 +77,7 @@ pub enum BodyKey<'a> {
 /// A searchable value: attribute type and value; stored only as a keyed hash with its scope.
 pub type Term = (u64, Vec<u8>);
 
-/// The columns of a [`Header`], in the order that [`header`] reads.
+/// The columns of a [`RecordHeader`], in the order that [`header_from_row`] reads them.
 pub(super) const HEADER: &str = "kind, id, version, epoch, author, owner, flags";
 
 pub(super) fn header(row: &rusqlite::Row<'_>) -> Result<Header> {

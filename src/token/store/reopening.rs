@@ -1,4 +1,4 @@
-//! Opens the token's file for reading and for writing, each time that a connection is needed.
+//! Opens read and write connections to the token file on demand.
 
 use super::connection::{LOG, io, is_for_want_of_an_index, open_watched, sql, wait_for_writer};
 use super::draft::{draft_of, no_log_beside, sync_folder};
@@ -20,31 +20,30 @@ use std::time::Duration;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::config::SlotConfig;
 
-/// How often a process that cannot write tries to find a moment at which the files can be read, and the pause between
-/// tries.
+/// Attempt limit and retry interval for a read-only process that is waiting for the files to be readable.
 const LOOKS: u32 = 500;
 const PAUSE: Duration = Duration::from_millis(2);
-/// After this many tries, it reads without the index if SQLite refuses that: a writer was killed while writing it.
+/// After this many attempts, read without the WAL index if SQLite rejects it: a writer was killed while updating it.
 const MENDED: u32 = 50;
 
-/// What is needed to open the file again and again.
+/// Opens and reopens connections to one token file.
 pub struct Link {
     path: PathBuf,
-    /// The same path without symbolic links: SQLite's log lies beside this one.
+    /// The path with symlinks resolved. SQLite puts the WAL next to this one.
     real: PathBuf,
-    /// Device and inode of the file that was opened there.
+    /// Device and inode of the file that was originally opened.
     file: Option<FileId>,
-    /// The last reader was opened for reading only.
+    /// Whether the most recent reader was opened read-only.
     reads_only: AtomicBool,
-    /// Whether the system refused to open the file for writing the last time, whatever the file's mode says.
+    /// Whether the OS denied the last attempt to open the file for writing, regardless of its permission bits.
     denied: AtomicBool,
     /// Makes sure that no other copy of this library has the file open in this process.
     one_copy: OneCopy,
 }
 
 impl Link {
-    /// Opens the file and checks its format. `TokenNotRecognized` if it is not ours or of a newer format. Also gives
-    /// the connection that was used for this.
+    /// Opens the file and checks its format, and returns the reader used for that. Returns `TokenNotRecognized` if it
+    /// is not a token file or has a newer format.
     pub fn open(config: &SlotConfig) -> Result<(Link, Reader)> {
         place::check(config)?;
         let mut link = Link::at(&config.path);
@@ -63,9 +62,9 @@ impl Link {
         Err(link.never_at_rest())
     }
 
-    /// Makes a new file under a temporary name, lets `fill` write its content, and then puts it in its place whole.
-    /// Nothing is opened after that: once the file is there, nothing may fail. `DeviceError` if a log of a former file
-    /// still lies beside the place.
+    /// Creates a file under a temporary name, calls `fill` to write its content, and moves it into place atomically.
+    /// Opens no connection afterwards, because nothing may fail once the file exists. Returns `DeviceError` if an
+    /// earlier file's WAL is still next to the path.
     pub fn make(config: &SlotConfig, fill: impl FnOnce(&Connection) -> Result<()>) -> Result<Link> {
         place::check(config)?;
         let path = &config.path;
@@ -76,11 +75,11 @@ impl Link {
         no_log_beside(path)?;
         let draft = draft_of(path);
         let made = (|| {
-            // After a restore by root, whoever has the seal key goes on with the token.
+            // Use the seal key file's owner, so that they can still use the token after a restore by root.
             make_file(&draft, 0o600, config.seal.file()).map_err(failed)?;
             let connection = open_watched(&draft, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
-            // No syncs and no journal on disk are needed: a draft that is not finished is thrown away, and a finished
-            // one is synced whole.
+            // No syncs or on-disk journal are needed: an incomplete temporary file is discarded, and a complete one is
+            // synced at the end.
             connection
                 .execute_batch(
                     "PRAGMA synchronous = OFF; PRAGMA journal_mode = MEMORY; PRAGMA secure_delete = ON;",
@@ -91,7 +90,7 @@ impl Link {
             connection.pragma_update(None, "journal_mode", "WAL").map_err(sql)?;
             connection.close().map_err(|(_, e)| sql(e))?;
             fs::File::open(&draft).and_then(|file| file.sync_all()).map_err(failed)?;
-            // A file of length zero may lie there (made by mktemp, say); it holds nothing.
+            // An empty file may be in the way, for example from `mktemp`. It holds no data.
             if fs::metadata(path).is_ok_and(|file| file.len() == 0) {
                 fs::remove_file(path).map_err(failed)?;
             }
@@ -118,48 +117,49 @@ impl Link {
         place::still_there(&self.path, self.file)
     }
 
-    /// The log in use, if its name does not lead to it any more: this name, and a path to read the log at.
+    /// If the WAL in use has been unlinked or replaced, returns its proper path and a path through which it can still
+    /// be read.
     pub fn stray_log(&self) -> Option<(PathBuf, PathBuf)> {
         vfs::stray_log(self.file?)
     }
 
-    /// Whether this process alone uses the file, with a log or an index that has lost its name.
+    /// Returns whether the WAL or WAL index has been unlinked and no other process uses the file.
     pub fn holds_removed_log_alone(&self) -> bool {
         self.file.is_some_and(|file| vfs::is_removed_and_held_alone(|one| one == file))
     }
 
-    /// Whether this process may not write the file, as of now.
+    /// Returns whether this process currently lacks write access to the file.
     pub fn read_only(&self) -> bool {
         match hindrance_to_write(&self.real) {
             None => self.denied.load(Ordering::Relaxed),
             Some(Errno::ROFS) => true,
-            // A process that gave up its rights goes on with the files that it opened before.
+            // A process that has dropped privileges continues with the files that it opened earlier.
             Some(_) => self.reads_only(),
         }
     }
 
-    /// The file's path without symbolic links. The files of SQLite and the [`Reserve`] lie beside it.
+    /// The file's path with symlinks resolved. SQLite's sidecar files and the [`Reserve`] are next to it.
     pub fn real(&self) -> &Path {
         &self.real
     }
 
-    /// The room on the disk that is reserved for this token.
+    /// The disk space reserved for this token.
     pub fn reserve(&self) -> Reserve {
         Reserve::of(&self.real)
     }
 
-    /// Whether the last reader was opened for reading only. SQLite shares its index among the connections of a process,
-    /// and then none of them can write.
+    /// Returns whether the most recent reader was opened read-only. SQLite shares the WAL index among a process's
+    /// connections, so none of them can write in that case.
     pub fn reads_only(&self) -> bool {
         self.reads_only.load(Ordering::Relaxed)
     }
 
-    /// `vfs`: for a file that is read without locks, the name of SQLite's own VFS for this.
+    /// Opens a connection. `vfs` names the built-in SQLite VFS to use when the file is read without locks.
     fn connect(&self, file: &Path, mode: OpenFlags, vfs: Option<&str>) -> Result<Connection> {
         let flags = OpenFlags::SQLITE_OPEN_NO_MUTEX | OpenFlags::SQLITE_OPEN_URI | mode;
-        // Also installs the checks of descriptors, which a connection without locks needs as well.
+        // This also installs the descriptor checks, which lock-free connections need too.
         vfs::name()?;
-        // Otherwise SQLite could hand out a spare descriptor that the program has closed.
+        // Otherwise SQLite could reuse a cached descriptor that the application has closed.
         vfs::check_descriptors();
         self.one_copy.take(&self.path)?;
         let mut connection = match vfs {
@@ -168,24 +168,25 @@ impl Link {
         };
         connection.busy_handler(Some(wait_for_writer)).map_err(sql)?;
         connection.set_prepared_statement_cache_capacity(64);
-        // Or SQLite would plan a prepared statement anew each time a value is bound to it.
+        // Otherwise SQLite would replan a prepared statement each time a value is bound.
         connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true).map_err(sql)?;
         Ok(connection)
     }
 
-    /// A connection for reading, the best that this process can have. Works on a full or read-only disk too.
+    /// Opens the most capable read connection available to this process. Also works on a full or read-only disk.
     pub fn reader(&self) -> Result<Reader> {
         let may_write = hindrance_to_write(&self.real).is_none();
         let as_writer = if may_write { self.reader_as_writer()? } else { None };
         self.reads_only.store(as_writer.is_none(), Ordering::Relaxed);
         let reader = as_writer.map_or_else(|| self.reader_only(), Ok)?;
-        // The cache for what was read, in KiB. It grows as it is used, and ten thousand keys fit into it. This
-        // statement reads the file. If it fails, `format::check` will report the reason better.
+        // Page cache limit in KiB. The cache grows on demand and holds ten thousand keys. This statement reads the
+        // file; if it fails, `format::check` will give a better error.
         let _ = reader.connection().pragma_update(None, "cache_size", -16_000);
         Ok(reader)
     }
 
-    /// `None` when SQLite has no room for its index, or may not make it.
+    /// Opens a reader with write access. Returns `None` if SQLite lacks the space or permission to create the WAL
+    /// index.
     fn reader_as_writer(&self) -> Result<Option<Reader>> {
         let connection = self.connect(&self.path, OpenFlags::SQLITE_OPEN_READ_WRITE, None)?;
         let looked = connection.pragma_query_value(None, "schema_version", |row| row.get::<_, i64>(0));
@@ -210,11 +211,11 @@ impl Link {
         Err(self.never_at_rest())
     }
 
-    /// A reader by the index that other processes keep, or without one while nobody changes the files. `None` if
-    /// neither works now.
+    /// Opens a read-only reader that uses other processes' WAL index, or no index if the files are idle. Returns `None`
+    /// if neither is possible right now.
     fn try_reader_only(&self, look: u32) -> Result<Option<Reader>> {
         if let Some(hidden) = reader::hidden_beside(&self.real) {
-            // Another process may have just made this file, and not set its mode yet.
+            // Another process may have just created this file and not yet set its mode.
             return if look < MENDED { Ok(None) } else { Err(reader::refuse(&self.real, &hidden)) };
         }
         let files = Files::of(&self.real);
@@ -232,17 +233,16 @@ impl Link {
         ))
     }
 
-    /// `None` when SQLite cannot use the index now.
+    /// Returns `None` if SQLite cannot use the WAL index right now.
     fn reader_by_index(&self) -> Result<Option<Reader>> {
-        // With this parameter SQLite makes no index, which other processes might not be able to write.
+        // This parameter stops SQLite from creating a WAL index, which other processes might be unable to write.
         let file = uri(&self.real, "readonly_shm=1");
         let connection = self.connect(&file, OpenFlags::SQLITE_OPEN_READ_ONLY, None)?;
         let reader = Reader::by_index(&self.real, connection);
         Ok(reader.read(|_| Ok(())).is_some().then_some(reader))
     }
 
-    /// A connection without locks and without an index. It reads the log, if there is one, because that holds the
-    /// latest commits.
+    /// Opens a connection without locks or a WAL index. It still reads the WAL, if any, which holds the latest commits.
     fn connect_alone(&self, with_log: bool) -> Result<Connection> {
         let mode = OpenFlags::SQLITE_OPEN_READ_ONLY;
         if !with_log {
@@ -253,7 +253,7 @@ impl Link {
         Ok(connection)
     }
 
-    /// Whether SQLite's log has nothing, so that no process that was killed left anything there.
+    /// Returns whether the WAL is empty or absent, so that it holds nothing left by a killed process.
     pub fn log_is_empty(&self) -> bool {
         match fs::metadata(reader::beside(&self.real, reader::LOG)) {
             Ok(log) => log.len() == 0,
@@ -261,10 +261,10 @@ impl Link {
         }
     }
 
-    /// A connection for writing. `TokenWriteProtected` if this process may not write.
+    /// Opens a write connection. Returns `TokenWriteProtected` if this process has no write access.
     ///
-    /// It caches less than a reader, because SQLite walks over the whole cache at the end of a change. It writes only
-    /// when it commits (`cache_spill`), and `vfs::frames` relies on that.
+    /// Its page cache is smaller than a reader's, because SQLite walks the whole cache at the end of a transaction. It
+    /// writes pages only at commit (`cache_spill` is off), which `vfs::frames` relies on.
     pub fn writer(&self) -> Result<Connection> {
         if self.read_only() {
             return Err(Error::TokenWriteProtected);
@@ -285,7 +285,7 @@ impl Link {
     }
 }
 
-/// A path with a parameter, as a URI for SQLite.
+/// Builds a SQLite URI from a path and a query parameter.
 fn uri(path: &Path, parameter: &str) -> PathBuf {
     let mut name = b"file:".to_vec();
     for byte in path.as_os_str().as_bytes() {

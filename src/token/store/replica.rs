@@ -1,9 +1,8 @@
-//! What the file of a cluster's member keeps besides: the member's id, and which of its changes the other members do
-//! not have yet.
+//! Replication state in the file of a cluster member: the member id, and the outbox of changes not yet replicated.
 //!
-//! Knows nothing of networks. While `meta` has the row `peer`, each transaction puts the records that it changed into
-//! the outbox. A removed record leaves a small encrypted one of kind `Gone`, so that no host brings it back. The caller
-//! of [`Change::adopt`] decides which of two versions stays.
+//! This module does no networking. While `meta` has a `peer` row, each transaction adds the records that it changed to
+//! the outbox. A deleted record leaves a small encrypted tombstone (kind `Gone`), so that no host resurrects it.
+//! Conflict resolution is up to the caller of [`Change::apply_remote`].
 
 use super::connection::{meta, sql};
 use super::rows::{keys_of, terms_of};
@@ -15,13 +14,13 @@ use strongroom_base::error::Result;
 use strongroom_crypto::Secret;
 use strongroom_model::config::SlotConfig;
 
-/// How many overruled changes are remembered.
+/// How many local changes that lost a conflict are remembered.
 const OVERRULED: i64 = 1_000;
 
-/// How far a member has read what the others wrote into etcd.
+/// The position in etcd up to which a member has applied the other members' writes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Position {
-    /// The id of the etcd cluster. Another one counts its revisions anew.
+    /// The id of the etcd cluster. Revisions of different clusters are not comparable.
     pub engine: u64,
     pub revision: i64,
 }
@@ -32,8 +31,8 @@ pub(super) fn member_id(connection: &Connection) -> Result<Option<Id>> {
     Id::from_bytes(&row).map(Some)
 }
 
-/// A query for the record with an id, whatever its kind. It uses the primary key, so that it takes the same time in a
-/// large file.
+/// Builds a query for the record with a given id, of any kind. It uses the primary key, so it stays fast in a large
+/// file.
 fn of_id(columns: &str) -> String {
     let kinds = Kind::ALL.map(|kind| (kind as u8).to_string()).join(", ");
     format!("SELECT {columns} FROM records WHERE kind IN ({kinds}) AND id = ?")
@@ -46,7 +45,7 @@ pub(super) fn present(connection: &Connection, id: Id) -> Result<Option<Header>>
     found.map_err(sql)?.transpose()
 }
 
-/// The record of an id with its stored element.
+/// Loads the record with this id, and its stored digest element.
 pub(super) fn whole_of(connection: &Connection, id: Id) -> Result<Option<(RecordRow, Vec<u8>)>> {
     let mut statement =
         connection.prepare_cached(&of_id(&format!("{HEADER}, body, element"))).map_err(sql)?;
@@ -60,20 +59,20 @@ pub(super) fn whole_of(connection: &Connection, id: Id) -> Result<Option<(Record
     Ok(Some((whole, element)))
 }
 
-/// The record with this id, after it was compared with its element.
+/// Loads the record with this id, and verifies it against its digest element.
 fn checked(connection: &Connection, keys: &Keys, id: Id) -> Result<Option<RecordRow>> {
     let Some((whole, element)) = whole_of(connection, id)? else { return Ok(None) };
     super::digest::check_element_of(keys, &whole, &element)?;
     Ok(Some(whole))
 }
 
-/// Whether keys and terms are as the file would give them: in order, and each once.
+/// Returns whether the keys and terms are sorted and free of duplicates, as they are in the file.
 fn in_order(row: &RecordRow) -> bool {
     row.keys.is_sorted_by(|one, next| one.0 < next.0) && row.terms.is_sorted_by(|one, next| one < next)
 }
 
 impl Change<'_> {
-    /// The author of what is written here: this member, or the token itself where there is no cluster.
+    /// The author id for new writes: this member, or the token itself outside a cluster.
     pub fn author(&self) -> Id {
         self.member.unwrap_or(self.keys.token)
     }
@@ -83,7 +82,7 @@ impl Change<'_> {
         self.member
     }
 
-    /// Makes the file a member of a cluster. The other members must also get the records that it already has.
+    /// Makes this file a cluster member, and queues all existing records for replication.
     pub fn enlist(&mut self, member: Id) -> Result<()> {
         self.set_local("peer", &member.0)?;
         self.member = Some(member);
@@ -92,8 +91,7 @@ impl Change<'_> {
         Ok(())
     }
 
-    /// Takes the file out of its cluster. Removes what it knows of the cluster, and the list of records that the other
-    /// members lack.
+    /// Takes this file out of its cluster, deleting its replication state and outbox.
     pub fn disband(&mut self) -> Result<()> {
         for query in [
             "DELETE FROM meta WHERE name IN ('peer', 'position', 'witness')",
@@ -106,17 +104,17 @@ impl Change<'_> {
         Ok(())
     }
 
-    /// From now on this transaction writes what the other members have already: nothing of it goes to the outbox.
+    /// Marks the rest of this transaction as applying replicated changes, which are not added to the outbox.
     pub fn from_members(&mut self) {
         self.outgoing = false;
     }
 
-    /// Whether the record can be inserted as it is, if the file has none with its id.
+    /// Returns whether the record qualifies for a bulk insert, provided that its id is new.
     fn is_plain(&self, new: &RecordRow) -> bool {
         in_order(new) && !self.touched_ids.contains(&(new.record.header.kind, new.record.header.id))
     }
 
-    /// Inserts those of another member's records whose ids the file does not have yet. Gives their ids.
+    /// Inserts those of another member's records whose ids are new to this file, and returns their ids.
     pub fn adopt_unknown<'r>(
         &mut self,
         rows: impl IntoIterator<Item = &'r RecordRow>,
@@ -133,10 +131,10 @@ impl Change<'_> {
         Ok(ids)
     }
 
-    /// Replaces the record with this id by another member's, whatever their versions are.
+    /// Replaces the record with this id by another member's, regardless of versions.
     pub fn adopt(&mut self, new: &RecordRow) -> Result<()> {
         let Header { kind, id, .. } = new.record.header;
-        // It may be a user's logout counter.
+        // The record may be a user's logout counter, so invalidate cached account data.
         self.people.1 = true;
         match present(self.connection, id)? {
             // The row itself is replaced below, and keeps its rowid.
@@ -164,7 +162,7 @@ impl Change<'_> {
         Ok(())
     }
 
-    /// Writes the record that stays when another is destroyed.
+    /// Writes the tombstone for a deleted record.
     pub(super) fn put_gone(&mut self, old: Header) -> Result<()> {
         let header = Header {
             kind: Kind::Gone,
@@ -180,7 +178,7 @@ impl Change<'_> {
         self.insert(&header, &body)
     }
 
-    /// Puts this record into the outbox (again), for the other members.
+    /// Adds a record to the outbox for replication, unless it is already there.
     pub fn send(&mut self, id: Id) -> Result<()> {
         let mut statement =
             self.connection.prepare_cached("INSERT OR IGNORE INTO outbox (id) VALUES (?)").map_err(sql)?;
@@ -188,7 +186,7 @@ impl Change<'_> {
         Ok(())
     }
 
-    /// Notes that the other members have this record. It leaves the outbox, unless it has changed here since.
+    /// Marks a record as replicated. It leaves the outbox unless it has since changed locally.
     pub fn sent(&mut self, what: &RecordRow) -> Result<()> {
         let id = what.record.header.id;
         if self.is_still(what)? {
@@ -200,7 +198,7 @@ impl Change<'_> {
         Ok(())
     }
 
-    /// Whether the file has exactly this record under its id, or none. Compares their elements in the state digest.
+    /// Returns whether the stored record with this id is identical to `expected`, or absent. Compares digest elements.
     fn is_still(&mut self, what: &RecordRow) -> Result<bool> {
         let id = what.record.header.id;
         if Kind::ALL.iter().any(|kind| self.touched_ids.contains(&(*kind, id))) {
@@ -213,7 +211,7 @@ impl Change<'_> {
         Ok(stored.is_none_or(|stored| stored == element))
     }
 
-    /// Notes that another member's version replaces the changes that this host made to a record, up to `version`.
+    /// Records that this host's changes to a record, up to `version`, lost a conflict to another member's version.
     pub fn overruled(&mut self, id: Id, version: u64) -> Result<()> {
         let run = |query: &str, values: &[&dyn rusqlite::ToSql]| {
             self.connection.prepare_cached(query).map_err(sql)?.execute(values).map_err(sql)
@@ -225,13 +223,13 @@ impl Change<'_> {
         Ok(())
     }
 
-    /// Notes that the file has everything that the other members wrote up to this position.
+    /// Records that all writes of other members up to this position have been applied.
     pub fn set_position(&mut self, position: Position) -> Result<()> {
         let row = [position.engine.to_le_bytes(), position.revision.to_le_bytes()].concat();
         self.set_local("position", &row)
     }
 
-    /// Whether the other members must get something of this transaction.
+    /// Returns whether this transaction has changes to replicate.
     pub fn has_news(&self) -> bool {
         self.member.is_some() && self.outgoing && !(self.touched_ids.is_empty() && self.pending.is_empty())
     }
@@ -249,23 +247,23 @@ impl Change<'_> {
     }
 }
 
-/// The end of the outbox at some moment. The default is the mark of an empty one.
+/// The end of the outbox at a point in time. The default value represents an empty outbox.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct OutboxMark(i64);
 
-/// What became of changes that the other members are to get.
+/// The replication status of a set of local changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fate {
-    /// At least one of them was not confirmed yet.
+    /// At least one change has not been confirmed yet.
     Pending,
-    /// The other members have them all.
+    /// All changes have been replicated.
     Sent,
-    /// Another member's change replaced one of them.
+    /// At least one change lost a conflict and was discarded.
     Overruled,
 }
 
 impl Store {
-    /// As `create`, for a token that exists elsewhere: with its id and secrets.
+    /// Like `create`, for a replica of an existing token with this id and key ring.
     pub fn create_from(
         config: &SlotConfig,
         token: Id,
@@ -275,7 +273,7 @@ impl Store {
         Self::create_with(config, Keys::of_new_file(token, ring)?, first)
     }
 
-    /// What `derived_secret` gives in the token with this id and secrets.
+    /// Computes what `derived_secret` returns for the token with this id and key ring.
     pub fn secret_of(token: Id, ring: &Ring, purpose: &[u8]) -> Secret {
         // `derived` does not use the file key, so any key will do for it.
         Keys::new(token, ring.root.clone(), ring.clone()).derived(purpose)
@@ -293,8 +291,7 @@ impl Store {
         Ok(Position { engine: u64::from_le_bytes(*engine), revision })
     }
 
-    /// The oldest records that the other members do not have: at most `most`, and only those for whose ids `waits` is
-    /// true.
+    /// Returns up to `limit` of the oldest unreplicated records whose ids pass the `include` filter.
     pub fn outgoing(&self, most: usize, waits: impl Fn(Id) -> bool) -> Result<Vec<RecordRow>> {
         self.read(|connection| {
             let mut out = Vec::new();
@@ -316,12 +313,12 @@ impl Store {
         })
     }
 
-    /// How many records the other members do not have yet.
+    /// Returns the number of records not yet replicated.
     pub fn pending(&self) -> Result<u64> {
         self.pending_of(OutboxMark(i64::MAX))
     }
 
-    /// The end of the outbox now.
+    /// Returns the current end of the outbox.
     pub fn outbox_mark(&self) -> Result<OutboxMark> {
         self.read(|connection| {
             let last = "SELECT coalesce(max(number), 0) FROM outbox";
@@ -329,8 +326,8 @@ impl Store {
         })
     }
 
-    /// How many records of those that were in the outbox at this mark are still there. Unlike `pending`, it reaches
-    /// zero while programs go on writing.
+    /// Counts the records that were in the outbox at `mark` and are still there. Unlike `pending_count`, this reaches
+    /// zero even under continuous writes.
     pub fn pending_of(&self, mark: OutboxMark) -> Result<u64> {
         self.read(|connection| {
             if member_id(connection)?.is_none() {
@@ -342,7 +339,7 @@ impl Store {
         })
     }
 
-    /// What became of the changes of these records, up to these versions.
+    /// Returns the replication status of these records, up to these versions.
     pub fn fate(&self, changed: &[Header]) -> Result<Fate> {
         self.read(|connection| {
             let mut waits = connection.prepare_cached("SELECT 1 FROM outbox WHERE id = ?").map_err(sql)?;
@@ -374,13 +371,13 @@ impl Store {
         })
     }
 
-    /// Encrypts for members that have the same epoch, or (`None`) for members of any epoch. Each purpose has a key of
-    /// its own.
+    /// Encrypts a message for the members that have the given epoch, or for all members if the epoch is `None`. Each
+    /// purpose uses a separate key.
     pub fn seal_for(&self, purpose: (&str, Option<u32>), associated: &[u8], plain: &[u8]) -> Result<Vec<u8>> {
         seal::seal_for(&self.keys, purpose, associated, plain)
     }
 
-    /// Decrypts what `seal_for` encrypted; `None` if it does not decrypt.
+    /// Decrypts the output of `seal_for`. Returns `None` if decryption fails.
     pub fn open_for(&self, purpose: (&str, Option<u32>), associated: &[u8], sealed: &[u8]) -> Option<Secret> {
         seal::open_for(&self.keys, purpose, associated, sealed)
     }

@@ -1,9 +1,8 @@
-//! Reserves room for what must be written even on a full disk: the counts of wrong passwords.
+//! Reserved disk space, so that failed logins can be counted even on a full disk.
 //!
-//! Beside the token lies a file without content that takes up a megabyte. While the disk is full, a write that finds no
-//! room writes from the beginning of the log, and takes parts of the reserve until it fits. The parts come back as soon
-//! as there is room. Only counts may use the reserve: otherwise somebody who fills the disk could guess passwords for
-//! ever.
+//! A preallocated one-megabyte file sits next to the token file. When the disk is full, a write restarts the WAL and
+//! releases chunks of the reserve until it fits. The reserve is refilled as soon as there is space. Only failed-login
+//! counters may use it; otherwise an attacker who fills the disk could guess passwords without limit.
 
 use super::connection::{self, GATE, full};
 use super::new_file::make_file;
@@ -17,19 +16,19 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use strongroom_base::error::{Error, Result};
 
-/// One write of a count takes two to four parts.
+/// The unit in which the reserve is released. One counter update needs two to four chunks.
 const PART: u64 = 32 << 10;
 const WHOLE: u64 = 32 * PART;
-/// A disk with less room than this gets no reserve: there a megabyte is worth more than that.
+/// No reserve is created on a disk with less free space than this, where a megabyte is too costly.
 const ROOMY: u64 = 8 * WHOLE;
 
-/// The file that takes up the room.
+/// The preallocated file that holds the reserved space.
 pub struct Reserve {
     path: PathBuf,
 }
 
 impl Reserve {
-    /// The reserve of the token in this file.
+    /// Returns the reserve for the token file at this path.
     pub fn of(token: &Path) -> Reserve {
         Reserve { path: beside(token, "-reserve") }
     }
@@ -38,8 +37,8 @@ impl Reserve {
         std::fs::symlink_metadata(&self.path).map_or(0, |file| file.len())
     }
 
-    /// Opens the file to change its length. Root may do this in another user's folder, and this user must not be able
-    /// to lead root to another file.
+    /// Opens the file for resizing. Root may do this in another user's directory, so symlinks and hard links are
+    /// rejected.
     fn open(&self) -> std::io::Result<File> {
         let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK;
         let file =
@@ -48,8 +47,8 @@ impl Reserve {
         if found.is_file() && found.nlink() == 1 { Ok(file) } else { Err(ErrorKind::InvalidInput.into()) }
     }
 
-    /// Makes the file at least this long. `false` if the disk has no room for that. Also `true` if the file system
-    /// cannot reserve room, or the file cannot be made: then nothing shows that the disk is full.
+    /// Grows the file to at least `to` bytes. Returns `false` only if the disk is full. If the file system cannot
+    /// preallocate or the file cannot be created, returns `true`, since that is no evidence of a full disk.
     fn grow(&self, token: &Path, to: u64) -> bool {
         let mut length = self.length();
         if length >= to || !self.path.exists() && !is_roomy(token) {
@@ -65,12 +64,12 @@ impl Reserve {
         true
     }
 
-    /// Whether parts of it are in use, and the disk has no room to put them back.
+    /// Returns whether part of the reserve is used up and cannot be refilled for lack of space.
     fn is_in_use(&self, token: &Path) -> bool {
         self.path.exists() && !self.grow(token, WHOLE)
     }
 
-    /// Whether the disk has room for one more part besides the whole reserve.
+    /// Returns whether the disk has space for the full reserve plus one chunk.
     fn has_room_beside(&self, token: &Path) -> bool {
         let has = self.grow(token, WHOLE + PART);
         if self.length() > WHOLE {
@@ -83,7 +82,7 @@ impl Reserve {
         self.open()?.set_len(length)
     }
 
-    /// Opens the file, and makes it if there is none. Whoever may write the token may change it.
+    /// Opens the file, creating it if needed with the same permissions as the token file.
     fn make(&self, token: &Path) -> std::io::Result<File> {
         let mode = std::fs::metadata(token)?.mode() & 0o666;
         match make_file(&self.path, mode, Some(token)) {
@@ -92,7 +91,7 @@ impl Reserve {
         }
     }
 
-    /// Gives a part to the disk; `false` when nothing is left.
+    /// Releases one chunk to the file system. Returns `false` if none is left.
     fn give_part(&self) -> bool {
         let length = self.length();
         let cut = || self.cut(length.saturating_sub(PART));
@@ -100,7 +99,7 @@ impl Reserve {
     }
 }
 
-/// Bytes that the disk of this file has left; `None` where it does not say.
+/// Returns the free bytes on this file's file system, or `None` if unknown.
 pub fn free_space(file: &Path) -> Option<u64> {
     let disk = statvfs(file).ok().filter(|disk| disk.f_blocks > 0)?;
     Some(disk.f_bavail.saturating_mul(disk.f_frsize))
@@ -111,7 +110,7 @@ fn is_roomy(token: &Path) -> bool {
 }
 
 impl Store {
-    /// Called before an ordinary write, which must not use the room that the reserve gave: `DeviceMemory`.
+    /// Prepares for an ordinary write. Returns `DeviceMemory` if the write would use space released from the reserve.
     pub(super) fn prepare_to_write(&self) -> Result<()> {
         self.stop_reading_only();
         match self.link.reserve().is_in_use(self.link.real()) {
@@ -120,20 +119,20 @@ impl Store {
         }
     }
 
-    /// Whether a wrong password could be counted now: some of the reserve is left, or the disk has room. Makes the
-    /// reserve whole if there is room for that.
+    /// Returns whether a failed login could be recorded now, because reserve or free space remains. Refills the reserve
+    /// if possible.
     pub fn has_room_to_count(&self) -> bool {
         self.renew_reserve();
         self.link.reserve().length() > 0 || free_space(self.link.real()).is_none_or(|free| free >= WHOLE)
     }
 
-    /// Makes the reserve whole; `false` when there is no room for that.
+    /// Refills the reserve. Returns `false` if there is not enough space.
     pub fn renew_reserve(&self) -> bool {
         self.link.reserve().grow(self.link.real(), WHOLE)
     }
 
-    /// As [`Store::write`], with room from the reserve. `work` runs once more for each part that is taken, and must
-    /// leave out what is not needed (`Change::is_room_scarce`). `DeviceMemory` when the reserve is used up, too.
+    /// Like [`Store::write`], but may use the reserve. `f` is retried after each released chunk, and must skip optional
+    /// writes (`Change::is_room_scarce`). Returns `DeviceMemory` once the reserve is exhausted.
     pub fn write_from_reserve<T>(&self, mut work: impl FnMut(&mut Change<'_>) -> Result<T>) -> Result<T> {
         if self.read_only() {
             return Err(Error::TokenWriteProtected);
@@ -142,7 +141,7 @@ impl Store {
         let _gate = GATE.read();
         loop {
             self.stop_reading_only();
-            // If there is no room for its log or its index, SQLite reports other errors than a full disk.
+            // When there is no space for the WAL or WAL index, SQLite reports errors other than disk-full.
             let error = match self.write_apart(&mut work) {
                 Err(error @ (Error::DeviceMemory | Error::DeviceError | Error::TokenWriteProtected)) => error,
                 other => return other,
@@ -157,7 +156,7 @@ impl Store {
         }
     }
 
-    /// One commit that no other change shares.
+    /// Commits `f` by itself, outside any group commit.
     fn write_apart<T>(&self, work: &mut impl FnMut(&mut Change<'_>) -> Result<T>) -> Result<T> {
         let mut connection = self.link.writer()?;
         connection::restart_log(&mut connection);
@@ -167,8 +166,8 @@ impl Store {
         })
     }
 
-    /// Closes the connections if parts of the reserve are in use. This frees the room that the log took on a full disk,
-    /// and the reserve gets it back.
+    /// If the reserve is depleted, closes the connections to free the WAL's disk space, and refills the reserve from
+    /// it.
     pub(super) fn refill_reserve(&mut self) {
         let reserve = self.link.reserve();
         if !self.read_only() && reserve.is_in_use(self.link.real()) {

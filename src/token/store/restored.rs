@@ -1,13 +1,13 @@
-//! Records that an officer brings back by name, over a newer version or over what is left of a destroyed one. They get
-//! a higher version, and every member keeps them.
+//! Selective restore: an officer restores individual records over a newer version or a tombstone. They get a higher
+//! version, so they win conflict resolution on every member.
 //!
-//! `flags` of a header, from the highest bit: how often the record was brought back (12 bits), whether it is encrypted
-//! twice (1), its strictness (19).
+//! Layout of a header's `flags`, from the highest bit: restore count (12 bits), double-encryption flag (1), strictness
+//! (19).
 //!
-//! The header is authenticated together with the body, and only the holders of its data key can decrypt the body of a
-//! private object. So an officer cannot encrypt such a body with a new header. Instead the former header and the
-//! encrypted body are encrypted once more, under the token's own key and with the new header. The next change by a
-//! holder ends this.
+//! The header is authenticated together with the body, and only grantees can decrypt a private object's body. An
+//! officer therefore cannot re-encrypt such a body with a new header. Instead, the old header and encrypted body are
+//! encrypted a second time, under the token's own key and with the new header. The next update by a grantee removes the
+//! outer layer.
 
 use super::ring::follows_epoch;
 use super::seal::{self, Keys};
@@ -19,16 +19,16 @@ const RETURNS: u32 = 20;
 const MOST_RETURNS: u32 = u32::MAX >> RETURNS;
 const TWICE: u32 = 1 << 19;
 const STRICTNESS: u32 = TWICE - 1;
-/// Bytes of a header.
+/// Length of an encoded header in bytes.
 const HEADER: usize = 65;
 
 impl Header {
-    /// How often an officer brought the record back. What was done to it before the last time does not count any more.
+    /// How often an officer has restored the record. A restore supersedes all earlier changes.
     pub fn returns(&self) -> u32 {
         self.flags >> RETURNS
     }
 
-    /// The part of the flags that only grows until an officer brings the record back.
+    /// The strictness part of the flags, which only increases until an officer restores the record.
     pub fn strictness(&self) -> u32 {
         self.flags & STRICTNESS
     }
@@ -37,18 +37,18 @@ impl Header {
         self.flags = self.flags & !STRICTNESS | strictness.min(STRICTNESS);
     }
 
-    /// Whether this is what is left of a destroyed record of this kind.
+    /// Returns whether this is the tombstone of a record of this kind.
     pub fn was(&self, kind: Kind) -> bool {
         self.kind == Kind::Gone && self.strictness() == kind as u32
     }
 
-    /// The flags of the record that is left when this one is destroyed.
+    /// Returns the flags for this record's tombstone.
     pub(super) fn flags_when_gone(&self) -> u32 {
         self.returns() << RETURNS | self.kind as u32
     }
 
-    /// Whether the body is encrypted twice. The outer encryption belongs to no epoch and is never renewed: inside, the
-    /// body is still encrypted for its holders.
+    /// Returns whether the body is encrypted twice. The outer layer belongs to no epoch and is never re-encrypted,
+    /// because the inner body is still encrypted for its grantees.
     pub(super) fn is_sealed_twice(&self) -> bool {
         self.flags & TWICE != 0
     }
@@ -58,7 +58,8 @@ impl Header {
     }
 }
 
-/// The record inside one that is encrypted twice; `None` for all others. `DeviceError` if it was altered.
+/// Unwraps a double-encrypted record, or returns `None` for an ordinary one. Returns `DeviceError` if it was tampered
+/// with.
 pub(super) fn inner(keys: &Keys, record: &Record) -> Result<Option<Record>> {
     let outer = record.header;
     if !outer.is_sealed_twice() {
@@ -78,9 +79,8 @@ pub(super) fn inner(keys: &Keys, record: &Record) -> Result<Option<Record>> {
 }
 
 impl Change<'_> {
-    /// Puts a record back, and replaces the present one with its id. In a cluster, and over what is left of a destroyed
-    /// record, it is marked as brought back and gets a higher version, so that it stays. `ActionProhibited` if it was
-    /// brought back 4,095 times already.
+    /// Restores a record, replacing the current one with its id. In a cluster, or over a tombstone, its restore count
+    /// and version are increased so that it wins conflict resolution. Returns `ActionProhibited` after 4,095 restores.
     pub fn bring_back(&mut self, row: &RecordRow) -> Result<()> {
         let header = row.record.header;
         match replica::present(self.connection, header.id)? {
@@ -93,8 +93,8 @@ impl Change<'_> {
         }
     }
 
-    /// Writes the next version of a private object, for a caller who changed its holders or terms and cannot decrypt
-    /// it. With the same version, the other members would keep the one with fewer holders.
+    /// Increments the version of a private object, for a caller that changed its grantees or terms but cannot decrypt
+    /// it. At an equal version, the other members would keep the copy with fewer grantees.
     pub fn next_version(&mut self, id: Id) -> Result<()> {
         let Some(row) = self.whole(id)? else { return Ok(()) };
         let header = row.record.header;
@@ -103,7 +103,7 @@ impl Change<'_> {
         self.insert(&raised.record.header, &raised.record.body)
     }
 
-    /// The record with another version, encrypted so that the same users can decrypt it as before.
+    /// Returns the record with a new version and restore count, decryptable by the same users as before.
     fn raised(&self, row: &RecordRow, version: u64, returns: u32) -> Result<RecordRow> {
         let was = row.record.header;
         if returns > MOST_RETURNS {
@@ -128,14 +128,14 @@ impl Change<'_> {
 }
 
 impl Store {
-    /// Whether both files are of the same token: they have one id and one root secret.
+    /// Returns whether both files belong to the same token: same id and same root secret.
     pub fn is_clone_of(&self, other: &Store) -> bool {
         self.keys.token == other.keys.token && self.keys.ring().root == other.keys.ring().root
     }
 
-    /// A record of this token from elsewhere, encrypted as this file encrypts it now. `open` decrypts it as it was. The
-    /// record stays as it is if it is under this file's present epoch already, or encrypted for its holders. The same
-    /// record always gives the same bytes.
+    /// Re-encrypts a record from another file of this token for this file's current epoch. `open` decrypts the
+    /// original. The record is returned unchanged if it is already under that epoch's key, or is encrypted for its
+    /// grantees. The output is deterministic.
     pub fn sealed_here(
         &self,
         row: &RecordRow,

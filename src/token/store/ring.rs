@@ -1,12 +1,12 @@
-//! The token's secrets by epoch: the *ring*.
+//! The key ring: the token's root secret and its per-epoch secrets.
 //!
-//! A ring has a *root* secret, which never changes. Keys that must stay the same are derived from it (`seal`). It also
-//! has a secret for each *epoch*, under which record bodies and values in etcd are encrypted. A cluster that removes a
-//! host begins a new epoch. Then records are encrypted anew one after the other, and the old epoch's secret is deleted.
-//! The ring is in `meta` (row `ring`), encrypted under the file key, which the seals wrap.
+//! The *root* secret never changes, and all long-lived keys are derived from it (`seal`). Each *epoch* has a secret
+//! that encrypts record bodies and values in etcd. Removing a host from a cluster starts a new epoch. Records are then
+//! re-encrypted incrementally, and the old epoch's secret is deleted. The ring is stored in `meta` (row `ring`),
+//! encrypted under the file key, which the seals wrap.
 //!
-//! A process that has the file open notices a new ring with its next transaction, or when it meets a record of an epoch
-//! that it does not know.
+//! A process that has the file open picks up a new ring on its next transaction, or when it reads a record of an
+//! unknown epoch.
 
 use super::connection::{meta, sql};
 use super::seal::{self, Keys};
@@ -21,11 +21,11 @@ const ROW: &str = "ring";
 /// The epoch of a new token.
 pub const FIRST: u32 = 1;
 
-/// The token's secrets, as a new member gets them and a backup holds them.
+/// The token's secrets, as sent to a new member and stored in a backup.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Ring {
     pub root: Secret,
-    /// By number; the greatest is the present one. Never empty.
+    /// Secrets by epoch number; the highest is the current epoch. Never empty.
     pub epochs: BTreeMap<u32, Secret>,
 }
 
@@ -49,7 +49,7 @@ impl Ring {
         Secret::from(bytes)
     }
 
-    /// `None` if the bytes are no ring.
+    /// Decodes a key ring. Returns `None` if the input is malformed.
     pub fn decode(bytes: &[u8]) -> Option<Ring> {
         let (root, rest) = bytes.split_first_chunk::<32>()?;
         let root = Secret::from(&root[..]);
@@ -65,10 +65,9 @@ impl Ring {
     }
 }
 
-/// The ring as it was read from the file. After a change, `next` has the newer one. So no thread that uses the ring
-/// waits for a lock.
+/// A cached copy of the key ring. Newer versions are linked through `next`, so readers never take a lock.
 pub(super) struct Known {
-    /// The row it was read from.
+    /// The encrypted `meta` row that this copy was read from.
     row: Vec<u8>,
     pub ring: Ring,
     bodies: BTreeMap<u32, Secret>,
@@ -84,14 +83,14 @@ impl Known {
     }
 }
 
-/// Whether every member must be able to read this record, whatever epoch it has. This is so for the records of members
-/// and of epochs.
+/// Returns whether every member must be able to read this record, whichever epochs it has. This applies to member and
+/// epoch records.
 fn is_standing(header: &Header) -> bool {
     let kind = if header.kind == Kind::Gone { header.flags } else { header.kind as u32 };
     kind == Kind::Member as u32 || kind == Kind::Epoch as u32
 }
 
-/// Whether the body is encrypted under its epoch's secret. Private objects have data keys of their own.
+/// Returns whether the body is encrypted under its epoch's secret. Private objects use their own data keys instead.
 pub(super) fn follows_epoch(header: &Header) -> bool {
     !is_standing(header) && (header.kind != Kind::Object || header.owner == Id::NONE)
 }
@@ -109,23 +108,23 @@ impl Keys {
         &self.known().ring
     }
 
-    /// The epoch of a record that is written now.
+    /// Returns the epoch for a record that is being written now.
     pub fn epoch_of_new(&self, header: &Header) -> u32 {
         if is_standing(header) { FIRST } else { self.ring().present() }
     }
 
-    /// The token's own key for the body of this record; `None` if this file does not have the secret of its epoch.
+    /// Returns the token key that encrypts this record's body, or `None` if this file lacks the secret of its epoch.
     pub(super) fn bodies(&self, header: &Header) -> Option<&Secret> {
         let standing = is_standing(header) || header.is_sealed_twice();
         if standing { Some(&self.standing) } else { self.known().bodies.get(&header.epoch) }
     }
 
-    /// Whether a body is under an earlier epoch than the present one.
+    /// Returns whether a body is encrypted under an epoch before the current one.
     fn is_stale(&self, header: &Header) -> bool {
         follows_epoch(header) && header.epoch < self.ring().present()
     }
 
-    /// The keys of a file: `DeviceError` when its ring was altered.
+    /// Loads the keys of a file. Returns `DeviceError` if its key ring was tampered with.
     pub fn read(connection: &Connection, token: Id, file: Secret) -> Result<Keys> {
         let row = meta(connection, ROW)?.unwrap_or_default();
         let ring = open_row(token, &file, &row).ok_or_else(altered)?;
@@ -134,8 +133,7 @@ impl Keys {
         Ok(keys)
     }
 
-    /// Reads the ring if somebody has changed it. The ring of another token is ignored here: reading its state will
-    /// fail.
+    /// Reloads the key ring if it has changed. Another token's ring is ignored here; reading its state row will fail.
     pub(super) fn refresh(&self, connection: &Connection) -> Result<()> {
         let row = meta(connection, ROW)?.unwrap_or_default();
         let known = self.known();
@@ -164,7 +162,7 @@ fn row_associated(token: Id) -> Vec<u8> {
     [&token.0[..], ROW.as_bytes()].concat()
 }
 
-/// The ring in a row of the file with this key; `None`: altered, or another token's.
+/// Decrypts a key ring row with the file key. Returns `None` if it was tampered with or belongs to another token.
 fn open_row(token: Id, file: &Secret, row: &[u8]) -> Option<Ring> {
     Ring::decode(&seal::open_bytes(&row_key(token, file), &row_associated(token), row)?)
 }
@@ -173,10 +171,10 @@ fn altered() -> Error {
     Error::DeviceError.because("the token's key ring was altered")
 }
 
-/// SQL for the records whose bodies are under an epoch before this one.
+/// SQL condition for records whose bodies are encrypted under an epoch before `?1`.
 const STALE: &str = "epoch < ?1 AND (kind IN (1, 2) OR kind = 4 AND flags NOT IN (5, 6) OR kind = 3 AND owner = x'00000000000000000000000000000000')";
 
-/// The position of a walk over the file's records. Each walk begins at the default.
+/// The position of a re-encryption scan over the records. A scan starts at the default value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Mark(i64);
 
@@ -186,13 +184,13 @@ impl Change<'_> {
         open_row(self.keys.token, &self.keys.file, &row).ok_or_else(altered)
     }
 
-    /// The number of the present epoch.
+    /// The number of the current epoch.
     pub fn present_epoch(&self) -> u32 {
         self.keys.ring().present()
     }
 
-    /// Takes the epochs of a backup that replaces everything here. A clone may have begun an epoch with the same number
-    /// as one here, and the backup's records are encrypted under the clone's secret.
+    /// Installs the epoch secrets of a backup during a full restore, overwriting local ones. A clone may have started
+    /// an epoch with the same number as a local one, and the backup's records are encrypted under the clone's secret.
     pub fn replace_epochs(&mut self, epochs: &BTreeMap<u32, Secret>) -> Result<()> {
         let mut ring = self.ring()?;
         ring.epochs.extend(epochs.iter().map(|(number, secret)| (*number, secret.clone())));
@@ -201,7 +199,7 @@ impl Change<'_> {
         self.keys.refresh(self.connection)
     }
 
-    /// Adds the secrets of new epochs. From now on records are encrypted under the greatest one.
+    /// Adds the secrets of new epochs. Records are then encrypted under the highest epoch.
     pub fn learn_epochs(&mut self, learned: impl IntoIterator<Item = (u32, Secret)>) -> Result<()> {
         let mut ring = self.ring()?;
         for (number, secret) in learned {
@@ -211,8 +209,8 @@ impl Change<'_> {
         self.keys.refresh(self.connection)
     }
 
-    /// Encrypts bodies of earlier epochs anew, at most `most` of them, from a mark on. Gives the next mark, or `None`
-    /// at the end. Content and version stay, and all hosts that do this get the same bytes.
+    /// Re-encrypts up to `limit` records of earlier epochs, starting at `from`. Returns the next cursor, or `None` when
+    /// done. Content and version are unchanged, and all hosts produce identical bytes.
     pub fn reseal(&mut self, from: Mark, most: usize) -> Result<Option<Mark>> {
         let present = self.keys.ring().present();
         let found = stale(self.connection, from, present, most)?;
@@ -220,7 +218,7 @@ impl Change<'_> {
         Ok(found.last().map(|(row, ..)| Mark(*row)))
     }
 
-    /// Encrypts the body of one record anew, if it is of an earlier epoch.
+    /// Re-encrypts one record if it belongs to an earlier epoch.
     pub fn seal_anew(&mut self, kind: Kind, id: Id) -> Result<()> {
         let Some(record) = self.load(kind, id)? else { return Ok(()) };
         if !self.keys.is_stale(&record.header) {
@@ -232,7 +230,8 @@ impl Change<'_> {
         self.insert(&header, &seal::seal_again(self.keys, &header, &plain)?)
     }
 
-    /// Deletes the secrets of earlier epochs and gives their numbers. Deletes none while a record here needs one.
+    /// Deletes the secrets of earlier epochs and returns their numbers. Deletes nothing while any record still needs
+    /// one.
     pub fn drop_epochs(&mut self) -> Result<Vec<u32>> {
         let mut ring = self.ring()?;
         let present = ring.present();
@@ -261,7 +260,7 @@ fn stale(connection: &Connection, from: Mark, present: u32, most: usize) -> Resu
 }
 
 impl Store {
-    /// The token's secrets, for a new member. An officer decides who gets them.
+    /// Returns the token's secrets, for a new member. An officer must authorise their release.
     pub fn ring(&self) -> &Ring {
         self.keys.ring()
     }
@@ -271,12 +270,12 @@ impl Store {
         seal::seal(&self.keys, header, super::BodyKey::Seal, plain)
     }
 
-    /// Reads the ring as it is in the file now.
+    /// Reloads the key ring from the file.
     pub fn refresh(&self) -> Result<()> {
         self.read(|connection| self.keys.refresh(connection))
     }
 
-    /// Whether a record of this id was destroyed.
+    /// Returns whether there is a tombstone for this id.
     pub fn is_gone(&self, id: Id) -> Result<bool> {
         Ok(self.load(Kind::Gone, id)?.is_some())
     }
@@ -286,7 +285,7 @@ impl Store {
         self.read(|connection| Ok(super::replica::present(connection, id)?.is_some()))
     }
 
-    /// How many records have bodies of an earlier epoch.
+    /// Counts the records still encrypted under an earlier epoch.
     pub fn stale(&self) -> Result<u64> {
         if self.keys.ring().epochs.len() < 2 {
             return Ok(0);
@@ -299,18 +298,18 @@ impl Store {
         })
     }
 
-    /// Whether a record's body is under an earlier epoch than the present one.
+    /// Returns whether a record's body is encrypted under an epoch before the current one.
     pub fn is_stale(&self, header: &Header) -> bool {
         self.keys.is_stale(header)
     }
 
-    /// Whether this file has the key of the epoch that a record's body is under.
+    /// Returns whether this file has the epoch key needed for a record's body.
     pub fn has_epoch_of(&self, header: &Header) -> bool {
         !follows_epoch(header) || self.keys.bodies(header).is_some()
     }
 
-    /// Called before a body is decrypted: reads the ring again if its epoch is unknown, because another process may
-    /// have begun it.
+    /// Reloads the key ring if the record's epoch is unknown, since another process may have started it. Called before
+    /// decryption.
     pub(super) fn know_epoch_of(&self, record: &Record) -> Result<()> {
         let header = &record.header;
         if follows_epoch(header) && self.keys.bodies(header).is_none() { self.refresh() } else { Ok(()) }
