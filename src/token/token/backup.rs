@@ -1,11 +1,15 @@
-//! Backups: one file with all that the token's file holds, encrypted for a passphrase or for recovery keys; and how
-//! they are restored.
+//! Backup and restore. A backup is one file with the token's entire contents, encrypted for a passphrase or for
+//! recovery keys.
 //!
-//! What is encrypted under users' own keys stays encrypted inside. A backup and its secret give as much as the token's
-//! file and its seal key, and open no private object. `stream` encrypts, `header` is what anyone may read, `recipients`
-//! who can open it, `maker` whose it is, `rows` what is inside, `contents` reads and checks it. `create`, `restore`, `merge` (into a
-//! cluster) and `schedule` do what their names say. `active_versions`, `public_objects` and `revocations` reconcile the
-//! restored records with what happened since the backup, and `notices` reports the result.
+//! Data encrypted under users' keys stays encrypted inside the backup. A backup plus its secret therefore reveals as
+//! much as the token file plus its seal key, and does not decrypt any private object.
+//!
+//! * File format: `header` (the plaintext part), `recipients` (key slots), `stream` (encryption), `rows` (the payload
+//!   encoding).
+//! * Reading: `contents` verifies a backup, and `origin` determines which host created it.
+//! * Operations: `create`, `restore`, `merge` (into a cluster) and `schedule`.
+//! * After a restore, `active_versions`, `public_objects` and `revocations` reconcile the restored records with what
+//!   happened since the backup, and `notices` reports the result.
 
 mod active_versions;
 mod compare;

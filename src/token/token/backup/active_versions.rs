@@ -19,7 +19,8 @@ use strongroom_base::error::Result;
 use strongroom_model::Id;
 use strongroom_model::object::restrictions::{ActiveVersion, Restrictions};
 
-/// What this host's audit log knows of rotations. It is incomplete if it was pruned, or if other hosts rotated keys.
+/// The key rotations recorded in this host's audit log. Incomplete if the log was pruned, or if other hosts rotated
+/// keys.
 #[derive(Default)]
 pub(super) struct RotationLog {
     numbers: BTreeMap<Id, u64>,
@@ -52,13 +53,13 @@ impl RotationLog {
     }
 }
 
-/// A key in the token or in a backup.
+/// The rotation state of one key, in the token or in a backup.
 #[derive(Clone, Default)]
 struct KeyState {
     restrictions: Restrictions,
     /// Each version, and whether its own record is retired.
     versions: BTreeMap<Id, bool>,
-    /// It may have been deleted.
+    /// The active version, which may have been deleted.
     active: Option<ActiveVersion>,
 }
 
@@ -72,7 +73,7 @@ impl KeyState {
     }
 }
 
-/// One key before a restore and in the backup.
+/// One key's state before a restore, next to its state in the backup.
 struct Comparison<'a> {
     series: Id,
     log: &'a RotationLog,
@@ -94,19 +95,20 @@ impl<'a> Comparison<'a> {
         (id == self.series).then_some(1).or(active.map(|active| active.number)).or_else(logged)
     }
 
-    /// The backup's active version, if it has no record of one. `None` if that cannot be told.
+    /// Infers the backup's active version when its restrictions record names none. Returns `None` if that is ambiguous.
     fn oldest_unretired(&self) -> Option<ActiveVersion> {
         let all: Vec<_> = self.backup.unretired().map(|id| (self.number(id), id)).collect();
         let (number, id) = match all[..] {
             _ if all.contains(&(Some(1), self.series)) => (1, self.series),
-            // A number that is too low retires no later version.
+            // Assume the lowest possible number: underestimating it cannot retire a later version.
             [(None, id)] => (2, id),
             _ => all.into_iter().min().and_then(|(number, id)| Some((number?, id)))?,
         };
         Some(ActiveVersion { number, id: id.0 })
     }
 
-    /// Whether a version would be pending beside this active one. Versions with an unknown number count as newer.
+    /// Returns whether version `id` is newer than `active`, and so would be pending. An unknown version number counts
+    /// as newer.
     fn is_newer(&self, id: Id, active: Option<ActiveVersion>) -> bool {
         self.number(id).zip(active).is_none_or(|(number, active)| number > active.number)
     }
@@ -131,9 +133,9 @@ impl<'a> Comparison<'a> {
     }
 }
 
-/// A key that has another active version than before the restore.
+/// A key whose active version was changed by the restore.
 pub(super) struct ChangedKey {
-    /// Its position in the notices.
+    /// The key's index in the `keys` of the restore's notices.
     pub notice: usize,
     /// The active version and then the pending ones, with their numbers if known.
     pub current: Vec<(Id, Option<u64>)>,
@@ -141,7 +143,7 @@ pub(super) struct ChangedKey {
     pub previous_number: u64,
 }
 
-/// The keys that were ever rotated, as they are before a restore.
+/// The pre-restore state of every key that was ever rotated.
 pub(super) struct ActiveVersions<'a> {
     log: &'a RotationLog,
     before: BTreeMap<Id, KeyState>,
@@ -151,7 +153,7 @@ pub(super) struct ActiveVersions<'a> {
 }
 
 impl<'a> ActiveVersions<'a> {
-    /// Call this before anything is restored. `only`: the one key that is concerned.
+    /// Reads the current state. Call this before anything is restored. `only` limits it to one key.
     pub fn read(change: &Change<'_>, log: &'a RotationLog, only: Option<Id>) -> Result<ActiveVersions<'a>> {
         let mut recorded = restrictions::by_series(change, &restrictions::rows(change)?)?;
         let rotated = recorded.iter().filter(|(_, said)| said.active().is_some()).map(|(series, _)| *series);
@@ -174,20 +176,20 @@ impl<'a> ActiveVersions<'a> {
         Ok(ActiveVersions { log, before, in_backup: BTreeMap::new(), backup_versions: BTreeMap::new() })
     }
 
-    /// Takes the backup's restrictions records.
+    /// Loads the backup's restrictions records for comparison.
     pub fn compare_with(&mut self, change: &Change<'_>, records: &[RecordRow]) -> Result<()> {
         self.in_backup = restrictions::by_series(change, records)?;
         Ok(())
     }
 
-    /// Takes all versions that the backup has of a key, including those that will not be restored.
+    /// Records all of a key's versions in the backup, including those that will not be restored.
     pub fn set_backup_versions(&mut self, series: Id, rows: &[RecordRow]) {
         let headers = rows.iter().map(|row| &row.record.header);
         self.backup_versions.insert(series, headers.map(|one| (one.id, sharing::is_retired(one))).collect());
     }
 
-    /// The further versions that a restore of `restored` must replace, because they change places with those. Call
-    /// [`Self::set_backup_versions`] first.
+    /// Returns the other versions that must be restored along with `restored`, because they become active or pending
+    /// again. Call [`Self::set_backup_versions`] first.
     pub fn also_needed(&self, series: Id, restored: &BTreeSet<Id>) -> Vec<Id> {
         let Some(before) = self.before.get(&series) else { return Vec::new() };
         let key =
@@ -233,8 +235,8 @@ impl<'a> ActiveVersions<'a> {
                 KeyState { active: Some(ActiveVersion { number: 1, id: series.0 }), ..KeyState::default() };
             let before = self.before.get(&series).unwrap_or(&never_rotated);
             let in_backup = self.backup_versions.get(&series).cloned().unwrap_or_else(|| {
-                // A restore of a user leaves out a first version that has another owner. If that is still active, it
-                // was active in the backup too.
+                // Restoring a user skips a first version that has a different owner. If that version is still active,
+                // it was active in the backup too.
                 let is_known = |id: &Id| restored.contains(id) || *id == series && before.is_active(series);
                 after.clone().into_iter().filter(|(id, _)| is_known(id)).collect()
             });
@@ -244,8 +246,8 @@ impl<'a> ActiveVersions<'a> {
         Ok(changed)
     }
 
-    /// Where an owner changed restrictions after the backup, the restored attributes are older than the restrictions record,
-    /// whichever build wrote them.
+    /// Flags restored objects whose owner changed the restrictions after the backup. Their attributes are older than
+    /// the restrictions record, whichever build wrote them.
     fn mark_outdated_attributes(
         &self,
         change: &mut Change<'_>,
@@ -266,7 +268,7 @@ impl<'a> ActiveVersions<'a> {
 }
 
 impl Comparison<'_> {
-    /// `after`: the key's versions after the restore.
+    /// Records this key's active, pending and retired versions. `after` holds its versions after the restore.
     fn record(
         &self,
         change: &mut Change<'_>,
@@ -359,10 +361,10 @@ fn versions(change: &Change<'_>, scopes: &[Id], series: Id) -> Result<BTreeMap<I
         .collect())
 }
 
-/// The headers of a key's versions, some of them twice.
+/// Returns the headers of a key's versions, possibly with duplicates.
 fn headers(change: &Change<'_>, scopes: &[Id], series: Id) -> Result<Vec<Header>> {
     let mut headers = change.find(Kind::Object, scopes, &[series_term(series)])?;
-    // A damaged record must not stand in the way of its restore.
+    // A damaged record must not prevent its own restore.
     headers.extend(change.load(Kind::Object, series).ok().flatten().map(|first| first.header));
     Ok(headers)
 }

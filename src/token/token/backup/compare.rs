@@ -1,5 +1,5 @@
-//! Whether a backup is older than the present token. The audit log shows it, because it records every change of a
-//! token.
+//! Detects whether restoring a backup would lose changes, by comparing its audit log with the current token's. Every
+//! change to a token is in the audit log.
 
 use super::contents::Reading;
 use crate::audit::{Entry, Event, Tip, hash};
@@ -8,10 +8,10 @@ use std::collections::VecDeque;
 use strongroom_base::error::Result;
 use strongroom_base::format::hex;
 
-/// How many entries of the present log are read at once.
+/// Number of entries of the current log to read at a time.
 const BATCH: usize = 1000;
 
-/// Events that change neither users nor objects, or nothing that a restore touches.
+/// Events that change nothing that a restore would overwrite.
 const HARMLESS: &[Event] = &[
     Event::Login,
     Event::LoginFailed,
@@ -26,50 +26,51 @@ const HARMLESS: &[Event] = &[
     Event::ReplicatedOut,
     Event::AuditPruned,
     Event::Checkpoint,
-    // Clients stay with their hosts.
+    // Enrolled clients belong to the host, and survive a restore.
     Event::ClientInvited,
     Event::ClientEnrolled,
     Event::ClientRevoked,
-    // The seals belong to the file, and stay.
+    // Seals belong to the token file, and survive a restore.
     Event::SealAdded,
     Event::SealRemoved,
     Event::SealRotated,
 ];
 
-/// Events that may be missing in the log that goes on. They record no use of a key, no failed attempt and nothing that
-/// left the token.
+/// Events that may be lost when the backup's log replaces the current one. None of them records a key use, a failed
+/// attempt or an export.
 const FORGETTABLE: &[Event] = &[
     Event::Login,
     Event::Logout,
     Event::LoginsRepeated,
-    // A restore on a new host makes this entry.
+    // A restore on a new host writes this entry.
     Event::ApplianceMade,
     Event::Checkpoint,
-    // The backups that were restored are still there.
+    // The restored backup files still exist.
     Event::Restore,
 ];
 
-/// Reads a backup's log beside the present one, and compares them.
+/// Compares a backup's audit log with the current one, row by row.
 pub struct Comparing<'a> {
     store: &'a Store,
-    /// Where the present log ended when the comparison began.
+    /// The tip of the current log when the comparison began.
     present: Tip,
     ahead: VecDeque<Line>,
-    /// The number of the last entry that both logs have.
+    /// Sequence number of the last entry common to both logs.
     common: u64,
 }
 
-/// How the present token differs from a backup.
+/// How the current token differs from a backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Comparison {
-    /// The end of the present log.
+    /// The tip of the current log.
     pub present: Tip,
-    /// The present log contains the whole log of the backup.
+    /// Whether the current log contains the backup's entire log.
     follows: bool,
-    /// What changed in the present token since the backup: how many changes, and the first of them.
+    /// Number of changes to the token since the backup. `first_change` has the sequence number and event of the
+    /// earliest.
     changes: u64,
     first: Option<(u64, String)>,
-    /// None of the entries that only the present log has must be kept.
+    /// Whether all entries that are only in the current log may be discarded.
     forgettable: bool,
 }
 
@@ -78,11 +79,10 @@ impl<'a> Comparing<'a> {
         Ok(Comparing { store, present: store.log()?.tip, ahead: VecDeque::new(), common: 0 })
     }
 
-    /// Takes the backup's next row.
+    /// Processes the backup's next row.
     pub fn take(&mut self, reading: &Reading, row: &Row) -> Result<()> {
         let Row::Line(sequence, _) = row else { return Ok(()) };
-        // Either log may begin later than the other. Each entry has the hash of the one before: where one is the same,
-        // all before it were.
+        // Either log may have been pruned. Entries are hash-chained, so if one entry matches, all earlier ones did too.
         if *sequence <= self.present.sequence {
             if self.ahead.is_empty() {
                 self.ahead = self.store.lines(*sequence, BATCH)?.into();
@@ -97,7 +97,7 @@ impl<'a> Comparing<'a> {
         Ok(())
     }
 
-    /// Ends the comparison. `backup` is the end of the backup's log.
+    /// Finishes the comparison. `backup` is the tip of the backup's log.
     pub fn finish(self, backup: Tip) -> Result<Comparison> {
         let mut comparison = Comparison {
             present: self.present,
@@ -107,7 +107,7 @@ impl<'a> Comparing<'a> {
             forgettable: true,
         };
         if self.common == 0 && self.present.sequence > 0 && backup.sequence > 0 {
-            // Old entries were removed from one of them, or it is another log.
+            // Either one of the logs was pruned, or they are unrelated.
             comparison.changes += 1;
             comparison.forgettable = false;
             comparison.first = Some((0, "no entry in common".into()));
@@ -122,11 +122,11 @@ impl<'a> Comparing<'a> {
                 next = sequence + 1;
                 let entry = line.and_then(|line| Entry::parse(&line));
                 if entry.as_ref().is_some_and(|entry| restores(entry, &backup)) {
-                    // Since then the token is as this backup has it. What changed before is lost already.
+                    // This entry reset the token to this same backup, so earlier changes are already lost.
                     (comparison.changes, comparison.first) = (0, None);
                     continue;
                 }
-                // An entry that nobody can read may have been anything.
+                // An unreadable entry could be any event, so it counts as a change.
                 let event = entry.map_or("altered".into(), |entry| entry.event);
                 let is_of = |events: &[Event]| events.iter().any(|known| known.name() == event);
                 comparison.forgettable &= is_of(FORGETTABLE);
@@ -140,7 +140,7 @@ impl<'a> Comparing<'a> {
     }
 }
 
-/// Tells if an entry records that this backup was restored as a whole. `backup` is the end of the backup's log.
+/// Returns whether `entry` records a full restore of the backup whose log tip is `backup`.
 fn restores(entry: &Entry, backup: &Tip) -> bool {
     let says = |detail: &str, value: &str| entry.details.get(detail).is_some_and(|said| said == value);
     entry.event == Event::Restore.name()
@@ -150,12 +150,14 @@ fn restores(entry: &Entry, backup: &Tip) -> bool {
 }
 
 impl Comparison {
-    /// Whether the backup's log should go on: it has what happened since, and the present one does not.
+    /// Returns whether the backup's log should replace the current one: it has entries that the current log lacks, and
+    /// only discardable entries would be lost.
     pub fn takes_backups_log(&self) -> bool {
         !self.follows && self.forgettable
     }
 
-    /// Whether the comparison still holds in this transaction. Programs may have logged in and used keys meanwhile.
+    /// Returns whether the comparison is still valid in this transaction. Logins and key uses in the meantime do not
+    /// invalidate it.
     pub fn holds_in(&self, change: &Change<'_>) -> Result<bool> {
         let tip = change.tip();
         if self.takes_backups_log() || tip.sequence <= self.present.sequence {
@@ -170,7 +172,7 @@ impl Comparison {
         Ok(true)
     }
 
-    /// Why the restore needs force, if it does.
+    /// Returns the reason why the restore needs `force`, if it does.
     pub fn objection(&self) -> Option<String> {
         let (sequence, event) = self.first.as_ref()?;
         let what = match self.follows {

@@ -1,5 +1,5 @@
-//! Reads a backup to its end and checks all that can be checked: the stream, each record against the state digest, the
-//! audit log's chain and signatures.
+//! Reads and verifies an entire backup: the encrypted stream, the records against the state digest, and the audit log's
+//! hash chain and signatures.
 
 use super::compare::Comparing;
 use super::header::{BackupFile, Header};
@@ -25,7 +25,7 @@ use strongroom_model::Id;
 use strongroom_model::object::Object;
 use strongroom_model::token::Role;
 
-/// What is inside a backup, in numbers.
+/// Counts of the users, objects and audit entries in a backup.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Counts {
     pub officers: u64,
@@ -51,7 +51,7 @@ impl Counts {
 
     fn object(&mut self, check: &Check, row: &RecordRow) {
         let is = |class: CK_OBJECT_CLASS| check.has_term(row, &(CKA_CLASS, class.to_le_bytes().to_vec()));
-        // Private objects stay encrypted. Whoever has the seal key can still read their class in the index.
+        // Private objects stay encrypted, but the seal key is enough to test for their class in the blind index.
         let count = match () {
             () if is(CKO_PRIVATE_KEY) => &mut self.private_keys,
             () if is(CKO_PUBLIC_KEY) => &mut self.public_keys,
@@ -65,13 +65,13 @@ impl Counts {
     }
 }
 
-/// A backup that was read to its end and is complete.
+/// A summary of a backup that has been read completely and verified.
 pub struct Contents {
     pub header: Header,
     pub identity: Identity,
     pub tip: Tip,
     pub counts: Counts,
-    /// The key that verifies the log inside (Ed25519). `None`: the token's own record is not in the backup.
+    /// The Ed25519 key that verifies the backup's audit log. `None` if the token record is not in the backup.
     pub audit_key: Option<[u8; 32]>,
     pub(super) people: BTreeMap<Id, User>,
     /// Users' logout counters, also those of deleted users.
@@ -79,14 +79,14 @@ pub struct Contents {
 }
 
 impl Contents {
-    /// Checks that this reading was of the same file as the one before.
+    /// Checks that this pass read the same backup as the earlier pass, `before`.
     pub(super) fn is_still(&self, before: &Contents) -> Result<()> {
         let same = self.header == before.header && self.identity.state == before.identity.state;
         if same { Ok(()) } else { Err(Error::FunctionFailed.because("the backup was exchanged meanwhile")) }
     }
 
-    /// SHA-256 of the audit key, for people to compare with one that they noted: whoever has the public half of a
-    /// recovery key can make a backup for it.
+    /// Returns the SHA-256 fingerprint of the audit key. Operators compare it with a recorded value, because anyone
+    /// with a recovery public key can create a backup for that key.
     pub fn fingerprint(&self) -> Option<String> {
         self.audit_key.map(|key| format!("SHA256:{}", hex(&Hash::Sha256.digest(&key))))
     }
@@ -96,9 +96,13 @@ impl Contents {
     }
 }
 
-/// Reads a backup to its end. `ArgumentsBad`, `EncryptedDataInvalid` or `DeviceError` when it is no complete backup,
-/// `PinIncorrect` when these secrets do not open it. `take` gets the rows before the backup is known to be complete.
-/// `watch` gets the bytes that are done, and all.
+/// Reads and verifies an entire backup.
+///
+/// `on_row` receives each row before the backup as a whole is verified. `progress` receives the bytes read and the
+/// total.
+///
+/// Fails with `ArgumentsBad`, `EncryptedDataInvalid` or `DeviceError` if the file is not a complete backup, and with
+/// `PinIncorrect` if `secrets` does not decrypt it.
 pub(super) fn read(
     path: &Path,
     secrets: &Secrets,
@@ -139,7 +143,7 @@ pub(super) fn read(
     }
 }
 
-/// A backup as far as it was read.
+/// The state accumulated while a backup is being read.
 pub(super) struct Reading {
     pub check: Check,
     chain: Chain,
@@ -191,16 +195,16 @@ impl Reading {
     }
 }
 
-/// A backup that was checked, and whether it can be restored over the present token without force.
+/// A verified backup, and whether it can be restored over the current token without `force`.
 pub struct Verified {
     pub contents: Contents,
-    /// If it cannot, why, in words for people. `None`: there is no present token.
+    /// `Err` has a user-facing reason why it cannot. `None` if this host has no token.
     pub over_present: Option<std::result::Result<(), String>>,
 }
 
 impl Token {
-    /// Reads a backup to its end and counts what is inside, but shows none of it. This needs no login: whoever has the
-    /// secret has the backup.
+    /// Verifies a backup and counts its contents without revealing them. No login is needed, since anyone with the
+    /// secret can decrypt the backup anyway.
     pub fn verify_backup(
         &self,
         path: &Path,

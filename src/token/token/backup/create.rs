@@ -1,4 +1,4 @@
-//! Making a backup while everybody goes on working.
+//! Creates online backups: the token stays usable while the file is written.
 
 use super::header::{self, Header, SUFFIX};
 use super::recipients::{MOST_SLOTS, Recipient, RecoveryKey, Slot, too_many};
@@ -27,14 +27,14 @@ use strongroom_base::path::folder_of;
 use strongroom_crypto::Secret;
 use strongroom_model::token::Role;
 
-/// Where a backup goes.
+/// Where a backup is written.
 pub enum Place {
-    /// Into a folder, under a name with the token's label and the time.
+    /// In this directory, with a file name built from the token's label and the time.
     Folder(PathBuf),
     File(PathBuf),
 }
 
-/// A backup that was made.
+/// A newly created backup.
 pub struct Made {
     pub path: PathBuf,
     pub header: Header,
@@ -42,19 +42,20 @@ pub struct Made {
     pub records: u64,
 }
 
-/// A draft that nobody wrote to for so long was left by a process that died.
+/// A temporary file unmodified for this long is assumed to be left over from a crashed process.
 const STALE: Duration = Duration::from_secs(600);
 
-/// An unfinished backup. The file is removed on drop, unless it was moved to its place.
+/// The temporary file of an unfinished backup. It is removed on drop unless it has been persisted.
 struct Draft(PathBuf);
 
 impl Draft {
-    /// Makes a new file beside `path`, and removes what processes that died left there.
+    /// Creates a temporary file next to `path`, after removing stale ones.
     fn new(path: &Path) -> Result<(Draft, fs::File)> {
         let draft =
             path.with_file_name(format!("{}.draft", path.file_name().unwrap_or_default().to_string_lossy()));
         remove_stale_drafts(path, &draft);
-        // In the service's folder, root makes backups that the service can read; elsewhere they are root's.
+        // Backups that root creates in the service's directory are readable by the service. Elsewhere they belong to
+        // root.
         let file = make_file(&draft, 0o600, Some(folder_of(&draft)));
         let file = file.map_err(|e| match e.kind() {
             ErrorKind::AlreadyExists => Error::ArgumentsBad.because(format_args!(
@@ -67,7 +68,7 @@ impl Draft {
         Ok((Draft(draft), file))
     }
 
-    /// Moves the file to its place, but never over another one.
+    /// Renames the file to `path`. Fails if that already exists.
     fn into_place(self, path: &Path) -> Result<()> {
         let failed = |e: std::io::Error| file_error(path, &e);
         not_there(path)?;
@@ -82,7 +83,7 @@ impl Drop for Draft {
     }
 }
 
-/// Removes drafts that processes left when they died: those of backups in this folder, and `own`, whatever its name.
+/// Removes stale temporary files: those of any backup in the directory of `path`, and `own` whatever its name.
 fn remove_stale_drafts(path: &Path, own: &Path) {
     let Ok(entries) = fs::read_dir(folder_of(path)) else { return };
     for entry in entries.flatten() {
@@ -97,7 +98,7 @@ fn remove_stale_drafts(path: &Path, own: &Path) {
     }
 }
 
-/// The path itself; or one with a number, if another backup made in the same second has it.
+/// Returns `path`, with a numeric suffix if another backup from the same second already uses it.
 fn free_name(path: &Path) -> PathBuf {
     let stem = path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
     let numbered = (2..).map(|number| path.with_file_name(format!("{stem}-{number}.{SUFFIX}")));
@@ -113,8 +114,8 @@ fn not_there(path: &Path) -> Result<()> {
 }
 
 impl Token {
-    /// Whether the caller may make a backup for these recipients. An officer may for anyone. Without an officer, only
-    /// the schedule's recovery keys are allowed, which an officer registered. No other place decides this.
+    /// Checks that the caller may create a backup for these recipients. An officer may choose any recipient. Without an
+    /// officer, only the recovery keys that an officer registered in the schedule are allowed.
     fn may_back_up(
         &self,
         access: Access<'_>,
@@ -130,9 +131,11 @@ impl Token {
         if recipients.iter().all(is_registered) { Ok(()) } else { Err(Error::UserNotLoggedIn) }
     }
 
-    /// Makes a backup of the token as it is at one moment; needs an officer. `watch` gets the rows that are done, and
-    /// all. `DeviceMemory` when the disk is full, `ArgumentsBad` for a place that is taken, `DeviceError` when the
-    /// token is damaged. After an error, no file is left.
+    /// Creates a point-in-time backup of the token. Requires an officer. `progress` receives the rows written and the
+    /// total.
+    ///
+    /// Fails with `DeviceMemory` if the disk is full, `ArgumentsBad` if the destination exists, and `DeviceError` if
+    /// the token is damaged. No file is left behind on failure.
     pub fn back_up(
         &self,
         access: Access<'_>,
@@ -145,7 +148,7 @@ impl Token {
         self.write_backup(access, place, recipients, now, watch)
     }
 
-    /// Makes the scheduled backup; needs no login. `ArgumentsBad` when there is no schedule.
+    /// Creates the scheduled backup. Requires no login. Fails with `ArgumentsBad` if there is no schedule.
     pub fn back_up_as_scheduled(
         &self,
         access: Access<'_>,
@@ -156,13 +159,13 @@ impl Token {
         let keys: Vec<RecoveryKey> = schedule.recovery_keys()?;
         let recipients: Vec<_> = keys.into_iter().map(Recipient::Recovery).collect();
         self.may_back_up(access, &recipients, Some(&schedule))?;
-        // The audit log names the host itself (AU).
+        // The audit log records the host's appliance user (AU) as the actor.
         let host = Login::of_host(&*self.store()?)?;
         let access = Access { login: Some(&host), ..access };
         self.write_backup(access, &Place::Folder(schedule.folder.clone()), &recipients, now, watch)
     }
 
-    /// Checks the officer against the token's file as it is now: another process may have deleted them.
+    /// Rechecks the officer against the token file, since another process may have deleted the account. Fails with
     /// `UserNotLoggedIn`.
     fn still_may_back_up(&self, store: &Store, access: Access<'_>) -> Result<()> {
         let Some(officer) = officer_of(access) else { return Ok(()) };
@@ -172,7 +175,7 @@ impl Token {
         if same { Ok(()) } else { Err(Error::UserNotLoggedIn) }
     }
 
-    /// Records what was done with backups, if whoever did it may still do it.
+    /// Writes an audit entry for a backup operation, after checking that the caller is still authorised.
     pub(super) fn record_backup(&self, store: &Store, access: Access<'_>, note: Note) -> Result<()> {
         if store.read_only() {
             return self.still_may_back_up(store, access);
@@ -209,7 +212,7 @@ impl Token {
         not_there(&path)?;
         self.still_may_back_up(&store, access)?;
         let (draft, file) = Draft::new(&path)?;
-        // This comes before the token is read, because stretching a passphrase takes a while.
+        // Do this before reading the token, because deriving a key from a passphrase is slow.
         let backup_key = Secret::random(32)?;
         let slot =
             |recipient: &Recipient| Slot::new(recipient, self.config.kdf, store.token_id(), &backup_key);
@@ -231,26 +234,27 @@ impl Token {
             Ok((header, Sealer::new(out, &backup_key)?))
         };
         let written = export(&store, begin, watch);
-        // Data that somebody deleted while the backup read the file is still in SQLite's write-ahead log.
+        // Data deleted while the backup was reading the file is still in SQLite's write-ahead log.
         store.empty_log();
         let (header, stream, records) = written?;
         let bytes = stream.finish()?;
         let note = Note::of(Event::Backup).detail("file", path.display()).detail("sequence", header.sequence);
         let told: Vec<_> = recipients.iter().map(Recipient::audit_name).collect();
         let note = note.detail("hash", &header.hash).detail("records", records);
-        // It is recorded before it has its name, so there is no backup that the log does not know.
+        // Write the audit entry before the rename, so that no backup exists without one.
         self.record_backup(&store, access, note.detail("recipients", told.join(", ")))?;
         draft.into_place(&path)?;
         Ok(Made { path, header, bytes, records })
     }
 }
 
-/// The officer who acts; `None` for the schedule, where the host itself acts.
+/// Returns the logged-in officer, or `None` for a scheduled backup, which runs as the host.
 fn officer_of(access: Access<'_>) -> Option<&Arc<Login>> {
     access.login.filter(|login| login.role != Role::Appliance)
 }
 
-/// Writes all rows into the stream that `begin` opens. Answers the stream, still open, and the number of records.
+/// Writes all rows to the stream that `begin` opens. Returns the header, the unfinished stream and the number of
+/// records.
 fn export(
     store: &Store,
     begin: impl FnOnce(&Identity) -> Result<(Header, Sealer)>,

@@ -1,9 +1,10 @@
-//! A backup's file: its name, and the clear header, which says what is in it and who can open it.
+//! The backup file format: the file name, and the plaintext header that identifies the token and lists the recipients.
 //!
-//! The file has a magic line, the length of the header (u32 LE), the header as JSON, then the stream. The header's hash
-//! binds all of it to the stream.
+//! A file consists of a magic line, the header length (u32 LE), the header as JSON, and the encrypted stream. The
+//! stream is bound to the hash of everything before it.
 //!
-//! Age's format would not do: it has no place for facts that anybody can read, nor for a passphrase beside other recipients.
+//! The age format was not suitable: it has no plaintext metadata, and does not allow a passphrase alongside other
+//! recipients.
 
 use super::recipients::{MOST_SLOTS, Secrets, Slot};
 use super::stream::{CHECKSUM, Opener};
@@ -24,15 +25,15 @@ const VERSION: &[u8] = b"1\n";
 const LONGEST_HEADER: usize = 1 << 20;
 pub const SUFFIX: &str = "strongroom-backup";
 
-/// What anyone may read in a backup.
+/// The plaintext header of a backup, readable without a secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Header {
     /// The token's id.
     pub token: String,
     pub label: String,
-    /// RFC 3339, UTC, seconds.
+    /// Creation time in RFC 3339 format, in UTC, to the second.
     pub made: String,
-    /// The last entry of the audit log that is inside: its number, and its hash in hex.
+    /// Sequence number of the last audit entry in the backup. `hash` is that entry's hash in hex.
     pub sequence: u64,
     pub hash: String,
     /// The id of the host that made it. Absent in backups of older versions.
@@ -41,7 +42,7 @@ pub struct Header {
     pub recipients: Vec<Slot>,
 }
 
-/// A time in the form that headers have.
+/// Formats a time as it appears in backup headers.
 pub fn moment(at: SystemTime) -> String {
     humantime::format_rfc3339_seconds(strongroom_base::format::writable(at)).to_string()
 }
@@ -59,14 +60,14 @@ impl Header {
         self.sequence == tip.sequence && self.hash == strongroom_base::format::hex(&tip.hash)
     }
 
-    /// The file's first bytes, up to the stream.
+    /// Encodes everything that precedes the encrypted stream.
     pub fn encode(&self) -> Result<Vec<u8>> {
         let json = serde_json::to_vec(self).map_err(|e| Error::GeneralError.because(e))?;
         let length = u32::try_from(json.len()).map_err(|_| Error::ArgumentsBad)?;
         Ok([MAGIC, VERSION, &length.to_le_bytes(), &json].concat())
     }
 
-    /// A name with the token's label and the time.
+    /// Builds a file name from the token's label and the time.
     pub fn file_name(label: &str, at: SystemTime) -> String {
         let plain = |c: char| if c.is_ascii_alphanumeric() || "._-".contains(c) { c } else { '_' };
         let label: String = label.trim().chars().map(plain).collect();
@@ -76,14 +77,14 @@ impl Header {
     }
 }
 
-/// A backup whose header was read.
+/// An open backup file whose header has been read.
 pub struct BackupFile {
     pub header: Header,
     pub path: PathBuf,
     pub bytes: u64,
     file: File,
     hash: Context,
-    /// Bytes of the stream's chunks.
+    /// Length of the encrypted stream in bytes.
     left: u64,
 }
 
@@ -96,7 +97,8 @@ fn damaged(path: &Path, why: &str) -> Error {
 }
 
 impl BackupFile {
-    /// `ArgumentsBad`: this is no backup, or one of a newer version. `EncryptedDataInvalid`: it is damaged or cut off.
+    /// Opens a backup and reads its header. Fails with `ArgumentsBad` if the file is not a backup or has a newer
+    /// format, and with `EncryptedDataInvalid` if it is damaged or truncated.
     pub fn open(path: &Path) -> Result<BackupFile> {
         let failed = |e: std::io::Error| file_error(path, &e);
         let mut file = File::open(path).map_err(failed)?;
@@ -130,7 +132,7 @@ impl BackupFile {
         Ok(BackupFile { header, path: path.to_owned(), bytes, file, hash, left: rest - CHECKSUM })
     }
 
-    /// Whether the file is as it was written, according to its checksum. Nothing more can be checked without a secret.
+    /// Returns whether the file matches its checksum. Nothing more can be checked without a secret.
     pub fn is_intact(self) -> bool {
         let (mut hash, mut file, mut left) = (self.hash, self.file, self.left);
         let mut piece = vec![0; 1 << 16];
@@ -147,8 +149,8 @@ impl BackupFile {
         file.read_exact(&mut said).is_ok() && made == said
     }
 
-    /// Opens the stream. `PinIncorrect`: the file is intact, but no recipient's slot opens with these secrets.
-    /// `EncryptedDataInvalid`: it is damaged.
+    /// Opens the encrypted stream. Fails with `PinIncorrect` if the file is intact but `secrets` opens none of its key
+    /// slots, and with `EncryptedDataInvalid` if it is damaged.
     pub fn unlock(self, secrets: &Secrets) -> Result<(Header, Opener)> {
         let token = id_of(&self.header.token).ok_or_else(|| damaged(&self.path, "its header is damaged"))?;
         let opened = self.header.recipients.iter().map(|slot| slot.open(secrets, token));
@@ -178,7 +180,7 @@ fn read_up_to(file: &mut File, out: &mut [u8]) -> std::io::Result<usize> {
     Ok(got)
 }
 
-/// Reads an id in its printed form.
+/// Parses an id from its display form.
 pub fn id_of(text: &str) -> Option<Id> {
     let digits: String = text.chars().filter(|c| *c != '-').collect();
     let id = Id(strongroom_base::format::from_hex(&digits)?.try_into().ok()?);

@@ -1,9 +1,10 @@
-//! Whose a backup is. Clones of a token have its id and may have their backups in the same folder, so the id alone
-//! does not say it.
+//! Determines which host created a backup. The token id is not enough: clones of a token share it, and may write their
+//! backups to the same directory.
 //!
-//! A header names the host that made the backup, by its identity (AU), which no clone shares. The members of a cluster
-//! have the same content, so each knows the others' backups as its own. Older versions named no host: the audit log
-//! tells which of their backups this file made. When in doubt, a backup is another host's, and stays.
+//! The header names the creating host by its appliance user (AU) identity, which clones do not share. Members of a
+//! cluster have the same contents, so each treats the others' backups as its own. Older versions did not name the host;
+//! for their backups the audit log decides. When in doubt, a backup is attributed to another host, and so is not
+//! pruned.
 
 use super::header::Header;
 use crate::audit::{Entry, Event, hash};
@@ -17,35 +18,35 @@ use strongroom_base::error::Result;
 use strongroom_base::format::hex;
 use strongroom_model::Id;
 
-/// Who made a backup, as seen from a token.
+/// The origin of a backup, relative to this token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Maker {
     /// This host, or another member of its cluster.
     Own,
-    /// Another host, from a state that this token had: it was restored from this backup or a later one. Or an older
-    /// version made the backup, and nobody can tell where.
+    /// Another host, in a state from this token's history: this token was restored from that backup or a later one.
+    /// Also used for backups from older versions whose host cannot be determined.
     Earlier,
-    /// A clone of this token, which has gone its own way since.
+    /// A clone of this token that has since diverged.
     Clone,
     /// Another token.
     Stranger,
 }
 
 impl Maker {
-    /// Whether the backup shows this token as it was once.
+    /// Returns whether the backup is a past state of this token.
     pub fn is_of_this_token(self) -> bool {
         matches!(self, Maker::Own | Maker::Earlier)
     }
 }
 
-/// What tells a token's own backups from others.
+/// Classifies backups by their origin.
 pub(super) struct Makers<'a> {
     store: &'a Store,
     own: Option<Appliance>,
     /// This host and the other members of its cluster.
     hosts: BTreeSet<String>,
     is_member: bool,
-    /// The entry of the audit log with which this host's identity begins.
+    /// Cached sequence number of the audit entry that created this host's identity.
     begins: OnceCell<Option<u64>>,
 }
 
@@ -68,19 +69,20 @@ impl<'a> Makers<'a> {
         {
             return Ok(Maker::Own);
         }
-        // Whether the log here has the last entry of the backup's log. `None`: it has none with this number.
+        // Whether the local log contains the backup's last entry. `None` if it has no entry with that sequence number.
         let line = self.store.lines(header.sequence, 1)?.pop().filter(|(at, _)| *at == header.sequence);
         let same = line.map(|(_, line)| line.is_some_and(|line| hex(&hash(&line)) == header.hash));
         Ok(match (&header.host, same) {
             (None, Some(true)) if self.begins()?.is_some_and(|at| at <= header.sequence) => Maker::Own,
             (_, Some(true)) => Maker::Earlier,
-            // Each member of a cluster has a log of its own.
+            // Each cluster member has a separate audit log.
             (None, same) if self.is_member || same.is_none() => Maker::Earlier,
             _ => Maker::Clone,
         })
     }
 
-    /// No other host has an entry of the log after this one. `None` if the log does not tell.
+    /// Returns the sequence number at which this host's identity was created; no other host shares later entries.
+    /// `None` if the log does not show it.
     fn begins(&self) -> Result<Option<u64>> {
         if let Some(known) = self.begins.get() {
             return Ok(*known);

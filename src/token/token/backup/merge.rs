@@ -1,12 +1,12 @@
-//! Merges a whole backup into a running cluster. The members get from this host what they lack, like any change. What
-//! is newer there stays, and what was destroyed there stays destroyed.
+//! Merges a full backup into a running cluster. Restored records replicate to the other members like any change. Newer
+//! records are kept, and destroyed records stay destroyed.
 //!
-//! The backup is read twice. The first reading decides what is wanted. The second one stores it, in transactions small
-//! enough that nobody waits for long. Each of them leaves the token complete, and a merge may be repeated.
+//! The backup is read twice. The first pass selects the records. The second stores them in small transactions, so that
+//! other writers are not blocked for long. Each transaction leaves the token consistent, and a merge can be repeated.
 //!
-//! Destroyed records leave a trace (kind `Gone`) only in a cluster. So a record that is not here at all may have been
-//! destroyed before the cluster was founded. In that case no member wrote it, and it stays out unless somebody asks for
-//! it.
+//! Destroyed records leave a tombstone (kind `Gone`) only in a cluster. A record that is missing altogether may
+//! therefore have been destroyed before the cluster was founded. No member wrote such a record, and it is skipped
+//! unless the operator asks for it.
 
 use super::contents::{Contents, Reading, read};
 use super::partial::is_pending;
@@ -34,17 +34,17 @@ use strongroom_model::token::Role;
 /// How many records one transaction stores.
 const BATCH: usize = 500;
 
-/// Which records of a backup are wanted, and why the others are not.
+/// The result of the first pass: which records to restore, and counts of those skipped.
 struct Plan<'a> {
     store: &'a Store,
     /// All present and former members.
     members: BTreeSet<Id>,
-    /// Whether records that none of them wrote are wanted, too.
+    /// Whether to also restore records that no member wrote.
     unknown: bool,
-    /// The wanted records, with the hash of their bytes: the second reading must find the same.
+    /// The selected records with their hashes, which the second pass must match.
     wanted: HashMap<Id, [u8; 32]>,
     merged: Merged,
-    /// Records that are as in the backup, but that the other members do not have yet: an earlier merge stored them.
+    /// Records that an earlier merge stored locally, but that have not been replicated yet.
     unsent: Vec<Id>,
     left_out: u64,
 }
@@ -67,7 +67,7 @@ impl<'a> Plan<'a> {
     fn take(&mut self, reading: &Reading, row: &Row) -> Result<()> {
         let Row::Record(row) = row else { return Ok(()) };
         let header = row.record.header;
-        // The members decide who is a member and what an epoch is, not a backup. So it is with clients.
+        // Membership, epochs and clients are never restored: the running cluster is authoritative for them.
         let is_of_members = |kind: &Kind| header.kind == *kind || header.was(*kind);
         if [Kind::Member, Kind::Epoch].iter().any(is_of_members) || client::is_record(&header) {
             return Ok(());
@@ -97,7 +97,7 @@ impl<'a> Plan<'a> {
         Ok(())
     }
 
-    /// Whether the backup may bring this record. It may bring more of what a member wrote than of other hosts.
+    /// Returns whether this record may be restored. The rules are stricter for records that no member wrote.
     fn fits(&self, reading: &Reading, row: &RecordRow) -> Result<bool> {
         let Header { kind, id, author, .. } = row.record.header;
         let is_members = self.members.contains(&author);
@@ -105,21 +105,21 @@ impl<'a> Plan<'a> {
             Kind::User => {
                 let Some(user) = reading.people.get(&id) else { return Ok(false) };
                 Ok(match self.store.user(id)? {
-                    // The user may have objects here from a time that the backup does not know. They would not open
-                    // any more.
+                    // If the user's keys differ from the backup's, restoring the old keys would make newer objects
+                    // undecryptable.
                     Some(present) => is_members || present.public == user.public,
-                    // An officer who is not here was deleted, or another officer makes them anew.
+                    // A missing officer is not restored: the account was deleted, or another officer can recreate it.
                     None => user.role == Role::User,
                 })
             }
-            // The token's own record from another cluster would bring that one's reset key and schedule.
+            // A token record from another cluster would bring in that cluster's reset key and schedule.
             Kind::Token => Ok(is_members),
             Kind::Object | Kind::Gone | Kind::Member | Kind::Epoch => Ok(true),
         }
     }
 }
 
-/// The second reading, which stores what is wanted.
+/// The second pass, which stores the selected records.
 struct Putting<'a> {
     token: &'a Token,
     store: &'a Store,
@@ -183,7 +183,7 @@ impl Putting<'_> {
         if self.batch.len() < BATCH { Ok(()) } else { self.put(false) }
     }
 
-    /// Stores a batch in one transaction. The last one also records in the audit log what was left out.
+    /// Stores the batch in one transaction. The last batch's audit entry also counts the skipped records.
     fn put(&mut self, last: bool) -> Result<()> {
         let (batch, before) = (std::mem::take(&mut self.batch), self.restored.clone());
         let mut restored = before.clone();
@@ -219,8 +219,8 @@ impl Putting<'_> {
         Ok(())
     }
 
-    /// Stores one record. Answers false if it is not wanted any more: somebody may have been faster since the first
-    /// reading.
+    /// Stores one record. Returns false if it was skipped, for example because of a concurrent change since the first
+    /// pass.
     fn put_one(
         change: &mut Change<'_>,
         foreign: &mut ForeignRecords<'_>,

@@ -1,4 +1,4 @@
-//! What an operator must know after a restore: where the token differs from the backup, and what was lost.
+//! Warnings for the operator after a restore: where the token differs from the backup, and what was lost.
 
 use crate::store::{Kind, ReadRecords};
 use crate::token::objects::restrictions;
@@ -8,10 +8,11 @@ use std::collections::HashSet;
 use strongroom_base::error::Result;
 use strongroom_model::Id;
 
-/// Objects are named by their CKA_UNIQUE_ID, because an officer cannot read the label of a private one.
+/// The warnings from one restore. Objects are identified by CKA_UNIQUE_ID, because an officer cannot read a private
+/// object's label.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Notices {
-    /// Keys that have another active version than before, a version that the restore suspended, or no active version.
+    /// Keys whose active version changed, that have a version suspended by the restore, or that have no active version.
     pub keys: Vec<RestoredKey>,
     /// Objects that the restore destroyed because the backup does not have them, private ones first.
     pub dropped: Vec<String>,
@@ -23,11 +24,11 @@ pub struct Notices {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct RestoredKey {
-    /// The key's first version.
+    /// The id of the key's first version.
     pub key: String,
     /// The label of the active version's public key or certificate, if the token has one.
     pub label: Option<String>,
-    /// `None`: only retired versions are left.
+    /// The active version, or `None` if only retired versions are left.
     pub active: Option<String>,
     /// The version that was active before the restore.
     pub previous: Option<String>,
@@ -43,7 +44,7 @@ pub(super) fn all_objects(records: &impl ReadRecords) -> Result<Vec<Id>> {
     Ok(headers.into_iter().map(|header| header.id).collect())
 }
 
-/// Those of `before` that are not among `after`.
+/// Returns the ids in `before` that are not in `after`.
 pub(super) fn dropped(before: &[Id], after: impl IntoIterator<Item = Id>) -> Vec<String> {
     let after: HashSet<Id> = after.into_iter().collect();
     before.iter().filter(|id| !after.contains(id)).map(Id::to_string).collect()

@@ -1,4 +1,4 @@
-//! Restores one user into the present token, and all or parts of a backup to a host without a token.
+//! Partial restores: one user into the current token, or all or part of a backup onto a host that has no token.
 
 use super::active_versions::{ActiveVersions, RotationLog};
 use super::contents::{self, Contents};
@@ -30,7 +30,7 @@ fn no_user(name: &str) -> Error {
     Error::ArgumentsBad.because(format_args!("the backup has no user {name}"))
 }
 
-/// What a backup has of a user, gathered while it is read.
+/// One user's records, collected from a backup.
 struct Gathered {
     contents: Contents,
     /// The user's own record.
@@ -39,7 +39,7 @@ struct Gathered {
     objects: Vec<RecordRow>,
     /// Other users' objects that are shared with the user.
     shared: Vec<RecordRow>,
-    /// All restrictions of keys.
+    /// The restrictions records of all keys.
     said: Vec<RecordRow>,
     distrusted: Distrusted,
 }
@@ -81,8 +81,7 @@ impl Token {
         Ok(Gathered { contents, user, objects, shared, said, distrusted })
     }
 
-    /// Restores a user who was deleted. With `force`, replaces a present user and all their objects by those in the
-    /// backup.
+    /// Restores a deleted user. With `force`, replaces an existing user and all their objects with those in the backup.
     pub(super) fn restore_user(
         &self,
         access: Access<'_>,
@@ -148,8 +147,9 @@ impl Token {
         Ok(restored)
     }
 
-    /// Makes a token where there is none: from the whole backup, or only from its officers with one user, or with one
-    /// object and its owner. With `name`, this host becomes the first member of a new cluster, under that name.
+    /// Creates a token on a host that has none. It gets the whole backup, or only the officers plus one user, or the
+    /// officers plus one object and its owner. With `name`, this host becomes the first member of a new cluster under
+    /// that name.
     pub(super) fn restore_new(
         &self,
         (path, secrets): (&Path, &Secrets),
@@ -167,7 +167,7 @@ impl Token {
             Ok(())
         })?;
         chosen(cluster, false, contents.counts.members > 0)?;
-        // This holds for the second reading, too: it must have the same state digest, which covers the key.
+        // This check also covers the second pass, which must find the same state digest, and so the same key.
         if audit_key.is_some() && contents.audit_key != audit_key {
             return Err(other_key());
         }
@@ -178,7 +178,7 @@ impl Token {
                 ("user", Some(part(owner, None)))
             }
             (_, Some(sought)) => {
-                // There is no log yet that would name a first version which the backup has not.
+                // There is no audit log yet in which to look up a first version that is missing from the backup.
                 let (series, row) = sought.series(&contents, || Ok(BTreeSet::new()))?;
                 let check = Check::new(&contents.identity)?;
                 let owner = whose(&row.record, |record| check.open(record))?;
@@ -203,7 +203,7 @@ impl Token {
             change.enter(note)?;
             clone::leave(change)?;
             raise_logout_counters(change, &contents.logouts)?;
-            // Nothing changes places here, but a key may be without an active version.
+            // No active version changes here, but a key may have none.
             let log = RotationLog::default();
             let mut keys = ActiveVersions::read(change, &log, None)?;
             keys.compare_with(change, &restrictions::rows(change)?)?;
@@ -216,23 +216,23 @@ impl Token {
     }
 }
 
-/// The officers, and one more user.
+/// Returns the ids of all officers, plus `user_id`.
 fn kept_people(contents: &Contents, one: Id) -> BTreeSet<Id> {
     let people = contents.people.values();
     let kept = people.filter(|user| user.role == Role::Officer || user.header.id == one);
     kept.map(|user| user.header.id).collect()
 }
 
-/// A part of a backup.
+/// The accounts and objects selected for a partial restore.
 struct Part {
     people: BTreeSet<Id>,
-    /// The one of them who is no officer.
+    /// The selected crypto user. All other selected accounts are officers.
     owner: Id,
-    /// `None`: all that the owner has.
+    /// The selected objects, or `None` for all of the owner's.
     objects: Option<Wanted>,
 }
 
-/// Stores a part of a backup, with the token's own record and the log.
+/// Stores the selected part of a backup, along with the token record and the audit log.
 fn put_some(
     change: &mut Change<'_>,
     (path, secrets): (&Path, &Secrets),
@@ -270,8 +270,8 @@ fn put_some(
     Ok((restored, contents))
 }
 
-/// Whether the change is done here, but the cluster's majority did not confirm it in time. For a restore, this is no
-/// failure.
+/// Returns whether the write committed locally but was not confirmed by the cluster's majority in time. A restore does
+/// not treat this as a failure.
 pub(super) fn is_pending(written: Result<()>) -> Result<bool> {
     match written {
         Err(Error::Pending) => Ok(true),
@@ -280,9 +280,9 @@ pub(super) fn is_pending(written: Result<()>) -> Result<bool> {
 }
 
 impl Gathered {
-    /// Restores a user's objects, except those that belong to somebody else by now. Also restores the user's shares in
-    /// others' objects that still have the data key which was encrypted for this user. Returns the restored objects that
-    /// the user owns, too.
+    /// Restores a user's objects, except those that now have a different owner. Also restores the user's access to
+    /// shared objects whose data key has not changed since the backup. Returns the totals, and the ids of the restored
+    /// objects that the user owns.
     fn put_objects(
         &self,
         change: &mut Change<'_>,
@@ -320,8 +320,8 @@ impl Gathered {
             match wrapped(me).filter(|_| same_key && !foreign.is_ended(change, row, me)) {
                 Some(key) => {
                     change.put_key(id, me, &key)?;
-                    // The old index must not describe what the owner changed since. So, until the owner writes the
-                    // object again, the sharer finds it among all that is shared with them, but not by its attributes.
+                    // The backup's index terms would be stale if the owner has changed the object since. Until the
+                    // owner next writes it, the grantee can find it by listing shared objects, but not by attribute.
                     if now.as_ref() == Some(&row.record) {
                         change.put_terms_back(id, &row.terms)?;
                     } else {

@@ -1,8 +1,9 @@
-//! Makes public keys and certificates follow a key pair whose active version a restore has changed.
+//! Updates public keys and certificates after a restore has changed the active version of their key pair.
 //!
-//! A restore of one user or one key leaves public objects as they are, and programs pair those with the private key by label
-//! and CKA_ID. So the objects of the active and pending versions get back the names that they had in the backup, and those of
-//! the version that was active before are retired. An officer cannot open the private key, but can test its search terms.
+//! Restoring one user or one key does not restore public objects, and applications match those to the private key by
+//! label and CKA_ID. So the objects of the active and pending versions get back their names from the backup, and those
+//! of the previously active version are retired. An officer cannot decrypt the private key, but can test its search
+//! terms.
 
 use super::active_versions::ChangedKey;
 use super::contents::{self, Contents};
@@ -37,7 +38,8 @@ struct Version {
 }
 
 impl Version {
-    /// Whether the private key has the same value of an attribute. False for attributes that are not indexed.
+    /// Returns whether the private key and `object` have the same value for an attribute. Always false for attributes
+    /// that are not indexed.
     fn shares(&self, change: &Change<'_>, object: &Object, kind: AttributeType) -> Result<bool> {
         let Some(term) = search::terms(object).into_iter().find(|(of, _)| *of == kind) else {
             return Ok(false);
@@ -45,20 +47,21 @@ impl Version {
         change.has_term(self.private.id, self.private.owner, &term)
     }
 
-    /// Whether an object of the same time as the private key's record belongs to it.
+    /// Returns whether `object` belongs to the private key, assuming that both date from the same time.
     fn matches(&self, change: &Change<'_>, object: &Object) -> Result<bool> {
         let value = version::shared_value(object.key_type());
         let is_indexed = object.class() == CKO_PUBLIC_KEY && value != CKA_PUBLIC_KEY_INFO;
         self.shares(change, object, if is_indexed { value } else { CKA_ID })
     }
 
-    /// The object in the backup that best tells the version's public key and names.
+    /// Returns the backup object to take this version's public key and names from, preferring a public key to a
+    /// certificate.
     fn reference(&self) -> Option<&Object> {
         self.in_backup.values().min_by_key(|object| object.class() != CKO_PUBLIC_KEY)
     }
 
-    /// Whether a present object belongs to this version. The active version's CKA_ID proves nothing: it moves with each
-    /// rotation.
+    /// Returns whether an object in the current token belongs to this version. For the active version CKA_ID is not
+    /// enough, because each rotation reassigns it.
     fn owns(&self, change: &Change<'_>, (id, object): (Id, &Object), is_active: bool) -> Result<bool> {
         let info = object.bytes(CKA_PUBLIC_KEY_INFO);
         if self.in_backup.contains_key(&id) {
@@ -88,7 +91,8 @@ impl Version {
         renamed
     }
 
-    /// One of this version's objects as it must be now. `clashes`: it has a name of another, active version.
+    /// Returns one of this version's objects with its pre-retirement attributes. `clashes` means that it shares a name
+    /// with a different, active version.
     fn reinstated(&self, (id, object): (Id, &Object), clashes: bool) -> Object {
         let mut next = self.without_suffix(object);
         if version::is_retired(object) {
@@ -114,7 +118,7 @@ fn copy(from: &Object, to: &mut Object, kinds: &[AttributeType]) {
     }
 }
 
-/// A key pair with another active version.
+/// A key pair whose active version changed.
 struct Pair {
     active: Version,
     pending: Vec<Version>,
@@ -122,7 +126,7 @@ struct Pair {
 }
 
 impl Pair {
-    /// `None` for a secret key.
+    /// Returns `None` for a secret key.
     fn of(change: &Change<'_>, key: &ChangedKey) -> Result<Option<Pair>> {
         let mut versions = Vec::new();
         for (id, number) in &key.current {
@@ -136,7 +140,7 @@ impl Pair {
         Ok(versions.next().map(|active| Pair { active, pending: versions.collect(), previous_number }))
     }
 
-    /// Whether this is the public key of another version, and not retired yet.
+    /// Returns whether `public` is the public key of another version, and is not yet retired.
     fn is_superseded(&self, change: &Change<'_>, public: &Object) -> Result<bool> {
         let owner = self.active.private.owner;
         if version::is_retired(public) || owner != Id::NONE && public.bytes(CKA_STRONGROOM_OWNER) != owner.0 {
@@ -148,9 +152,10 @@ impl Pair {
             || number == self.previous_number && self.active.shares(change, public, CKA_ID)?)
     }
 
-    /// `objects`: all public keys, and then all certificates.
+    /// Renames, reinstates or retires this pair's public objects. `objects` has all public keys, followed by all
+    /// certificates.
     fn rename(&self, change: &mut Change<'_>, objects: &mut [(Header, Object)]) -> Result<()> {
-        // The public keys that were retired here, with their numbers.
+        // The public keys retired so far, with their version numbers.
         let mut superseded: BTreeMap<Vec<u8>, u64> = BTreeMap::new();
         for (header, object) in objects {
             let has_active_id = self.active.shares(change, object, CKA_ID)?;
@@ -190,7 +195,7 @@ impl Pair {
     }
 }
 
-/// All public keys, and then all certificates, that need no login. Damaged ones are left out.
+/// Returns all non-private public keys, followed by all non-private certificates. Skips damaged ones.
 fn public_objects(change: &Change<'_>) -> Result<Vec<(Header, Object)>> {
     let open = |header: Header| {
         let record = change.load(Kind::Object, header.id).ok()??;
@@ -239,7 +244,7 @@ pub(super) fn follow(
     pairs.iter().try_for_each(|pair| pair.rename(change, &mut objects))
 }
 
-/// Adds to the notices the labels that public keys and certificates reveal.
+/// Adds key labels to the notices, where a public key or certificate reveals them.
 pub(super) fn add_labels(change: &Change<'_>, keys: &[ChangedKey], notices: &mut Notices) -> Result<()> {
     let objects = if keys.is_empty() { Vec::new() } else { public_objects(change)? };
     for key in keys {

@@ -1,7 +1,7 @@
-//! For whom a backup is encrypted: a passphrase, or recovery keys (X25519) whose private half is kept elsewhere.
+//! Backup recipients: a passphrase, or X25519 recovery keys whose private key is stored elsewhere.
 //!
-//! A backup has a key of its own, and the header has it once for each recipient. To add a kind of recipient: an arm in
-//! [`Recipient`], [`Secrets`] and [`Slot`].
+//! Each backup is encrypted with a random key, and the header holds one wrapped copy per recipient. To add a kind of
+//! recipient, add a variant to [`Recipient`], [`BackupSecret`] and [`RecipientSlot`].
 
 use crate::token::records::user_keys;
 use serde::{Deserialize, Serialize};
@@ -16,13 +16,14 @@ use strongroom_model::config::KdfCost;
 const PURPOSE: &[u8] = b"strongroom backup key";
 const PUBLIC: &str = "strongroom-recovery-";
 const PRIVATE: &str = "strongroom-recovery-secret-";
-/// Bytes of the hash behind a key. It catches typing errors, because nobody could open a backup for a mistyped key.
+/// Length in bytes of the checksum appended to an encoded key. It catches typos: a backup for a mistyped key could
+/// never be decrypted.
 const CHECK: usize = 4;
-/// In bytes. Whoever has a backup can try passphrases for as long as they like.
+/// Minimum passphrase length in bytes. Anyone with the backup file can guess passphrases offline.
 pub const SHORTEST_PASSPHRASE: usize = 12;
 
-/// Limits for what a backup's header can make a program do that opens it: so many slots to try, each with a passphrase
-/// stretched in 1 GiB, 16 times. A configured cost above that is reduced to it.
+/// Limits on the work that an untrusted header can cause: 32 key slots, each with Argon2id parameters of up to 1 GiB
+/// and 16 passes. A higher configured cost is capped at these limits.
 pub const MOST_SLOTS: usize = 32;
 const MOST_MEMORY_KIB: u32 = 1 << 20;
 const MOST_PASSES: u32 = 16;
@@ -51,7 +52,7 @@ impl Display for RecoveryKey {
     }
 }
 
-/// `ArgumentsBad` when the text is no recovery key, or is mistyped.
+/// Fails with `ArgumentsBad` if the text is not a recovery public key, or has a bad checksum.
 impl FromStr for RecoveryKey {
     type Err = Error;
     fn from_str(text: &str) -> Result<RecoveryKey> {
@@ -63,19 +64,19 @@ impl FromStr for RecoveryKey {
 }
 
 impl RecoveryKey {
-    /// Short enough for an entry of the audit log.
+    /// Returns a short identifier for the audit log.
     pub fn fingerprint(&self) -> String {
         format!("recovery {}", &hex(&self.0)[..16])
     }
 }
 
-/// A new recovery key: its public half, and the private one as text for a file.
+/// Generates a recovery key pair. Returns the public key, and the private key as text for a key file.
 pub fn new_recovery_key() -> Result<(RecoveryKey, Secret)> {
     let (private, public) = hpke::key_pair()?;
     Ok((RecoveryKey(public), Secret::from(written(PRIVATE, &private).into_bytes())))
 }
 
-/// For whom a backup is made.
+/// A passphrase or public key for which a backup is encrypted.
 #[derive(Clone)]
 pub enum Recipient {
     Passphrase(Secret),
@@ -83,7 +84,7 @@ pub enum Recipient {
 }
 
 impl Recipient {
-    /// As the audit log names it.
+    /// Returns the recipient's name for the audit log.
     pub fn audit_name(&self) -> String {
         match self {
             Recipient::Passphrase(_) => "passphrase".into(),
@@ -96,13 +97,12 @@ impl Recipient {
 #[derive(Clone)]
 pub enum Secrets {
     Passphrase(Secret),
-    /// The private half of a recovery key.
+    /// A recovery private key.
     Recovery(Secret),
 }
 
 impl Secrets {
-    /// From a recovery key's file, which has the key in a line that is not a comment. `ArgumentsBad` when there is
-    /// none.
+    /// Parses a recovery key file, ignoring comment lines. Fails with `ArgumentsBad` if it contains no key.
     pub fn from_key_file(text: &[u8]) -> Result<Secrets> {
         let lines = text.split(|byte| *byte == b'\n').filter(|line| !line.starts_with(b"#"));
         let mut keys = lines.filter_map(|line| read(PRIVATE, std::str::from_utf8(line).ok()?));
@@ -112,13 +112,13 @@ impl Secrets {
     }
 }
 
-/// The backup's key, encrypted for one recipient, as the header has it.
+/// A key slot in the header: the backup key, wrapped for one recipient.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "lowercase")]
 pub enum Slot {
-    /// Under a passphrase, stretched by Argon2id. Salt and key are in hex.
+    /// Wrapped under a key derived from a passphrase with Argon2id. The salt and key are in hex.
     Passphrase { salt: String, memory_kib: u32, passes: u32, key: String },
-    /// By HPKE to a public key.
+    /// Encrypted to a public key with HPKE.
     Recovery { public: String, key: String },
 }
 
@@ -146,12 +146,12 @@ impl Slot {
         }
     }
 
-    /// Opens the backup's key; `None` when these secrets are not for this slot. `HostMemory` when there is too little
-    /// memory to stretch the passphrase, which may still be the right one.
+    /// Unwraps the backup key. Returns `None` if `secrets` does not match this slot. Fails with `HostMemory` if there
+    /// is too little memory for Argon2id, in which case the passphrase may still be correct.
     pub fn open(&self, secrets: &Secrets, token: Id) -> Result<Option<Secret>> {
         let (kek, key) = match (self, secrets) {
             (Slot::Passphrase { salt, memory_kib, passes, key }, Secrets::Passphrase(passphrase)) => {
-                // Nobody should be able to fill this host's memory by editing the file.
+                // A crafted header must not be able to exhaust this host's memory.
                 if !(8..=MOST_MEMORY_KIB).contains(memory_kib) || !(1..=MOST_PASSES).contains(passes) {
                     return Ok(None);
                 }
@@ -169,7 +169,7 @@ impl Slot {
         Ok(from_hex(key).and_then(|key| user_keys::unwrap(&kek, PURPOSE, &key).ok()))
     }
 
-    /// As lists of backups name it.
+    /// Returns the recipient's name for backup listings.
     pub fn listed_name(&self) -> String {
         match self {
             Slot::Passphrase { .. } => "passphrase".into(),

@@ -1,8 +1,8 @@
-//! Restores everything: to a host without a token, or over the same token.
+//! Restores a full backup, either onto a host without a token or over the same token.
 //!
-//! Over a present token, that token's audit log stays and goes on with the restore, so nothing that happened is
-//! forgotten. The backup's log takes its place only where it would lose nothing but logins and restores: when an older
-//! copy of the file, or an older backup, was put back before.
+//! When restoring over an existing token, its audit log is kept and the restore is appended, so no history is lost. The
+//! backup's log replaces it only if nothing but logins and restores would be lost. That happens when the token was
+//! previously rolled back to an older file copy or an older backup.
 
 use super::active_versions::{ActiveVersions, RotationLog};
 use super::compare::Comparing;
@@ -35,68 +35,70 @@ pub enum What<'a> {
     Whole,
     /// The user with this name: their keys, what they own and what others share with them.
     User(&'a str),
-    /// The key with this id, or any other object. All versions of the key come along.
+    /// The key or other object with this id, including all versions of the key.
     Key(Id),
-    /// One object alone.
+    /// A single object, without the key's other versions.
     Version(Id),
 }
 
-/// What becomes of a cluster. If one is concerned, somebody has to choose.
+/// How a restore treats cluster membership. The caller must choose if the token or the backup belongs to a cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Cluster {
-    /// Nobody chose.
+    /// No choice was made.
     #[default]
     Unsaid,
-    /// The present token stays a member, and the other members get what is restored.
+    /// The token stays a member, and the restored records replicate to the other members.
     Merge,
     /// The restored token is in no cluster, so it can found or join a new one.
     New,
 }
 
-/// What a restore may do, and what it demands.
+/// Options for a restore.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Terms {
-    /// Also replace what is newer.
+    /// Overwrite newer data too.
     pub force: bool,
-    /// The key that the log inside must be signed with. If there is a present token, its own secrets prove as much.
+    /// The key with which the backup's audit log must be signed. For an existing token, matching token secrets prove
+    /// the same.
     pub audit_key: Option<[u8; 32]>,
     pub cluster: Cluster,
-    /// When everything is merged: also restore what this cluster may have destroyed before it was founded.
+    /// In a full merge, also restore records that may have been destroyed before the cluster was founded.
     pub unknown: bool,
 }
 
-/// What was restored.
+/// The result of a restore.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Restored {
-    /// A token was made where none was.
+    /// Whether the restore created the token.
     pub new: bool,
     pub users: u64,
     pub objects: u64,
-    /// Objects of the backup that were not restored: others own them now, or nobody is left who could open them. In a
-    /// merge also users: officers, and those whose name somebody else has.
+    /// Number of objects not restored because they now have a different owner, or no remaining user could decrypt them.
+    /// A merge also counts skipped users: officers, and users whose name is now taken.
     pub left_out: u64,
     pub merged: Merged,
-    /// What one user or one key got back in the present token.
+    /// Details of what a single-user or single-key restore brought back into an existing token.
     pub returned: Returned,
     pub notices: Notices,
 }
 
-/// What a merge into a cluster left as it is there, and what else it did.
+/// Record counts from merging a backup into a cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Merged {
-    /// Records that are there as the backup has them.
+    /// Records that were already identical to the backup's.
     pub same: u64,
-    /// Records that were older there, and are now as the backup has them.
+    /// Records that were older in the cluster, and were updated from the backup.
     pub updated: u64,
-    /// Records that are newer there.
+    /// Records that are newer in the cluster, and were kept.
     pub newer: u64,
-    /// Records that were destroyed there, and stay so.
+    /// Records that were destroyed in the cluster, and stay destroyed.
     pub destroyed: u64,
     /// Records that no member of this cluster wrote: destroyed before it was founded, or from another cluster.
     pub unknown: u64,
-    /// Records that were there, and were removed because the backup knows that they were destroyed.
+    /// Records that were removed because the backup has a tombstone for them.
     pub removed: u64,
-    /// The cluster's majority did not confirm everything yet. This host has it, and the others will get it.
+    /// Whether some changes are not yet confirmed by the cluster's majority. They are stored locally and will
+    /// replicate.
     pub pending: bool,
 }
 
@@ -107,11 +109,13 @@ pub(super) fn note(what: &str, path: &Path, header: &Header, forced: bool) -> No
 }
 
 impl Token {
-    /// Restores what a backup holds. Where there is no token, this needs no login. Over a present one, which must be
-    /// the same, it needs an officer. It restores all or nothing: after an error, the token is as before. Only a merge
-    /// of everything goes in steps, and can be repeated. Errors as for [`contents::read`]; `ActionProhibited` for what
-    /// needs `force`, or for another audit key; `ArgumentsBad` when the present token is another one, or when the
-    /// backup has no such user or object.
+    /// Restores a backup. On a host without a token this needs no login. An existing token must be the backup's token,
+    /// and an officer must be logged in.
+    ///
+    /// The restore is atomic, except for a full merge, which runs in batches and can be repeated.
+    ///
+    /// Fails as [`contents::read`] does; with `ActionProhibited` if `force` is needed or the audit key differs; and
+    /// with `ArgumentsBad` if the existing token is a different one, or the backup has no such user or object.
     pub fn restore_backup(
         &self,
         access: Access<'_>,
@@ -133,7 +137,7 @@ impl Token {
         chosen(cluster, member, member)?;
         match what {
             What::Whole if cluster == Cluster::Merge => self.merge_backup(access, from, unknown, watch),
-            // Another program may change the token while the backup is compared with it.
+            // Retry, because another process may change the token while the backup is being compared with it.
             What::Whole => (0..TRIES)
                 .find_map(|_| self.restore_over(access, from, terms, watch).transpose())
                 .unwrap_or_else(|| {
@@ -146,9 +150,9 @@ impl Token {
         }
     }
 
-    /// Makes a token where there is none, from everything in a backup, as the first member of a cluster of its own.
-    /// `name` is this host's, as [`Token::found_cluster`] takes it. This needs no login. Errors as above, and
-    /// `ActionProhibited` when there is a token.
+    /// Creates a token from a full backup, as the first member of a new cluster. `name` is this host's member name, as
+    /// for [`Token::found_cluster`]. Requires no login. Fails like `restore_backup`, and with `ActionProhibited` if a
+    /// token already exists.
     pub fn clone_from_backup(
         &self,
         (path, secrets): (&Path, &Secrets),
@@ -164,7 +168,8 @@ impl Token {
         self.restore_new((path, secrets), What::Whole, terms, Some(name), watch)
     }
 
-    /// Restores everything over the present token. `None` if the token changed meanwhile, and nothing was restored.
+    /// Restores a full backup over the existing token. Returns `None`, with nothing restored, if the token changed
+    /// concurrently.
     fn restore_over(
         &self,
         access: Access<'_>,
@@ -174,7 +179,7 @@ impl Token {
     ) -> Result<Option<Restored>> {
         let officer = Self::officer(access, Operation::Backup)?;
         let store = self.store()?;
-        // So this process adds nothing to the log after it was compared.
+        // Flush aggregated audit events now, so that this process appends nothing after the comparison.
         self.write_repeats();
         let mut comparing = Comparing::new(&store)?;
         let (mut distrusted, log) = (Distrusted::read(&store)?, RotationLog::read(&store)?);
@@ -203,7 +208,7 @@ impl Token {
             }
             let note = note.detail("over_sequence", tip.sequence).detail("over_hash", hex(&tip.hash));
             let before = Before::read(change, &log)?;
-            // This comes before the records are removed: a member's records would be destroyed in the whole cluster.
+            // Leave the cluster first: otherwise removing the records would destroy them on every member.
             change.disband()?;
             change.empty()?;
             if with_log {
@@ -218,12 +223,12 @@ impl Token {
             Ok(Some(restored))
         })?;
         self.forget_passwords();
-        // The restore is done, whatever this returns: the next look at the file sees it, too.
+        // The restore has committed, so ignore errors: the next check for changes picks it up.
         let _ = self.look(&store);
         Ok(restored)
     }
 
-    /// Reads a backup to its end, and checks that it is of the present token.
+    /// Reads and verifies an entire backup, and checks that it belongs to this token.
     pub(super) fn looked_through(
         &self,
         store: &Store,
@@ -244,14 +249,14 @@ impl Token {
         Ok(contents)
     }
 
-    /// Forgets the passwords that were proved: those of another time may count now.
+    /// Clears the cached password verifiers, since the restore may have brought back older passwords.
     pub(super) fn forget_passwords(&self) {
         self.verifiers.write().forget();
         *self.info.write() = None;
     }
 }
 
-/// What a restore of the whole token keeps of the present one, or compares with.
+/// The state of the existing token that a full restore preserves or compares against.
 struct Before<'a> {
     restrictions: Vec<RecordRow>,
     keys: ActiveVersions<'a>,
@@ -272,7 +277,7 @@ impl<'a> Before<'a> {
         })
     }
 
-    /// Call this when the file holds exactly the backup's records.
+    /// Reapplies the preserved state. Call this when the file holds exactly the backup's records.
     fn reapply(mut self, change: &mut Change<'_>, cluster: Cluster, restored: &mut Restored) -> Result<()> {
         self.keys.compare_with(change, &restrictions::rows(change)?)?;
         for row in &self.restrictions {
@@ -296,8 +301,8 @@ pub(super) fn other_key() -> Error {
     Error::ActionProhibited.because("the audit log is signed with another key than the one that was demanded")
 }
 
-/// Checks that somebody chose what becomes of a cluster, if one is concerned: the present token's (`member`), or the
-/// one in which the backup was made. `ActionProhibited`, with the choices that there are.
+/// Checks that the cluster mode is valid, and was chosen if a cluster is involved: the token's (`member`), or the one
+/// in which the backup was made. Fails with `ActionProhibited` and a message that lists the choices.
 pub(super) fn chosen(cluster: Cluster, member: bool, concerned: bool) -> Result<()> {
     match cluster {
         Cluster::Unsaid if member => Err(Error::ActionProhibited.because(
@@ -315,8 +320,8 @@ pub(super) fn chosen(cluster: Cluster, member: bool, concerned: bool) -> Result<
     }
 }
 
-/// Drops the requests that officers made at the time of the backup. They may have been withdrawn since, or come from an
-/// officer who is gone.
+/// Drops officers' requests that were pending at the time of the backup. They may have been withdrawn since, or come
+/// from a deleted officer.
 pub(super) fn forget_requests(change: &mut Change<'_>) -> Result<()> {
     for header in change.find(Kind::User, &[Id::NONE], &[request_term()])? {
         if let Some(user) = change.user(header.id)? {
@@ -326,11 +331,11 @@ pub(super) fn forget_requests(change: &mut Change<'_>) -> Result<()> {
     Ok(())
 }
 
-/// So many objects are stored at once: each page of the file then changes for many of them.
+/// Objects are inserted in batches of this size, so that each database page is updated for many objects at once.
 const AT_ONCE: usize = 4096;
 
-/// Stores all records of a backup in an empty token, and with `with_log` its log. `before` is what the first reading of
-/// the file found.
+/// Stores all of a backup's records in an empty token, and its audit log if `with_log` is set. `before` is the result
+/// of the first pass.
 pub(super) fn put_all(
     change: &mut Change<'_>,
     (path, secrets): (&Path, &Secrets),
@@ -340,7 +345,8 @@ pub(super) fn put_all(
 ) -> Result<Restored> {
     let mut objects: Vec<RecordRow> = Vec::new();
     let contents = contents::read(path, secrets, watch, &mut |_, row| match row {
-        // The backup's epochs come back, so what was encrypted under them opens, even if another epoch began since.
+        // Restore the backup's epochs, so that data encrypted under them can be decrypted even if a new epoch has begun
+        // since.
         Row::Identity(identity) => change.replace_epochs(&identity.ring.epochs),
         Row::Record(row) if row.record.header.kind == Kind::Object => {
             objects.push(row.clone());

@@ -1,5 +1,5 @@
-//! What a restore of one user or one key gives back, by name. It may give back what was taken away since: a share, an
-//! officer's trust, a password. So whoever restores is told.
+//! Reports what a single-user or single-key restore brought back. A restore can reinstate something that was revoked
+//! since the backup (a share, an officer's trust, a password), so the operator is shown the details.
 
 use crate::store::{BodyKey, Change, Kind, ReadRecords};
 use crate::token::records::object::whose;
@@ -13,35 +13,35 @@ use strongroom_model::object::Object;
 use strongroom_model::object::restrictions::Restrictions;
 use strongroom_model::token::KMS_STORE;
 
-/// An object that came back, as far as officers see it: nothing of what is private in it.
+/// A restored object, described only by what an officer may see.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct ReturnedObject {
     pub id: String,
     pub owner: String,
     /// The other users who may use it again.
     pub shared_with: Vec<String>,
-    /// An officer trusts it (CKA_TRUSTED) again.
+    /// Whether the object is trusted (CKA_TRUSTED) again.
     pub trusted: bool,
     /// Its owner suspended it.
     pub suspended: bool,
-    /// The version that is in the key's place, if it is another one.
+    /// The key's active version, if that is a different object.
     pub in_place: Option<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Returned {
     pub objects: Vec<ReturnedObject>,
-    /// The owner opens them after trying the password of the backup's time once.
+    /// Whether the owner must enter the password from the time of the backup once before the objects can be decrypted.
     pub needs_former_password: bool,
     /// No officer can reset the user's password until the user changes it.
     pub without_reset: bool,
-    /// AWS KMS's credentials are those of the backup's time.
+    /// Whether the AWS KMS credentials were reverted to those in the backup.
     pub kms_credentials: bool,
 }
 
 impl Returned {
-    /// Adds an object that is in the file again. `users`: whom it is shared with again, if not everybody who has it.
-    /// `said`: what its owner said of it.
+    /// Adds a restored object. `users` lists the grantees whose access was restored; `None` means all of them.
+    /// `key_restrictions` are the restrictions that its owner set.
     pub(super) fn add(
         &mut self,
         change: &mut Change<'_>,
@@ -75,7 +75,7 @@ impl Returned {
         Ok(())
     }
 
-    /// Adds a user who is in the file again.
+    /// Adds a restored user.
     pub(super) fn add_user(&mut self, change: &mut Change<'_>, id: Id, policy: ResetPolicy) -> Result<()> {
         let user = change.user(id)?;
         self.without_reset |=

@@ -1,4 +1,4 @@
-//! What a restore must not undo: an officer's lock of a user, withdrawn trust, and the end of a login.
+//! Preserves revocations across a restore: users locked by an officer, withdrawn trust, and logouts.
 
 use super::active_versions::scopes;
 use super::contents::Reading;
@@ -20,7 +20,8 @@ use strongroom_model::token::Role;
 pub(super) struct Distrusted(pub BTreeSet<Id>);
 
 impl Distrusted {
-    /// From the audit log, and from the marks beside private keys: those also show what officers did on other hosts.
+    /// Reads them from the audit log and from the trust markers on private keys. The markers also reflect changes made
+    /// on other hosts.
     pub fn read(store: &Store) -> Result<Distrusted> {
         let (mut ids, scopes) = (distrusted(store)?, scopes(store)?);
         ids.extend(store.find(Kind::Object, &scopes, &[trusted::term(false)])?.iter().map(|key| key.id));
@@ -30,7 +31,7 @@ impl Distrusted {
         Ok(Distrusted(ids))
     }
 
-    /// Takes the backup's next row. For a public object, the present record tells whether it is still trusted.
+    /// Processes the backup's next row. For a public object, the current record decides whether it is still trusted.
     pub fn take(&mut self, store: &Store, reading: &Reading, row: &Row) -> Result<()> {
         let Row::Record(row) = row else { return Ok(()) };
         let header = row.record.header;
@@ -42,7 +43,7 @@ impl Distrusted {
             self.0.remove(&header.id);
             return Ok(());
         }
-        // A damaged record must not stand in the way of its restore.
+        // A damaged record must not prevent its own restore.
         let present = store.load(Kind::Object, header.id).ok().flatten();
         let present =
             present.and_then(|record| Object::decode(&store.open_body(&record, BodyKey::Seal).ok()?).ok());
@@ -71,13 +72,14 @@ impl Distrusted {
     }
 }
 
-/// The users whom an officer has locked. Damaged records are skipped: the restore is there to replace them.
+/// Returns the users whom an officer has locked. Skips damaged records, which the restore will replace.
 pub(super) fn locked_users(records: &impl ReadRecords) -> Result<Vec<User>> {
     let users = records.list(Kind::User)?.into_iter().filter_map(|user| records.user(user.id).ok().flatten());
     Ok(users.filter(User::is_barred).collect())
 }
 
-/// Locks those of these users again whom a restore has unlocked. `ActionProhibited` if no officer could log in afterwards.
+/// Relocks any of these users that the restore unlocked. Fails with `ActionProhibited` if that leaves no officer able
+/// to log in.
 pub(super) fn keep_locked(change: &mut Change<'_>, locked: &[User]) -> Result<()> {
     let mut officers = Vec::new();
     for before in locked {
@@ -101,8 +103,8 @@ pub(super) fn keep_locked(change: &mut Change<'_>, locked: &[User]) -> Result<()
     }
 }
 
-/// The crypto users whom an officer locked after the audit entry `sequence`, and did not unlock. A new password or a deletion
-/// may have ended the lock, but a backup of that time would bring the password back that the lock was about.
+/// The crypto users whom an officer locked after a given audit entry, and never unlocked. A password change or a
+/// deletion may have ended the lock, but restoring the backup would bring back the password that was locked out.
 pub(super) struct LockedSince(BTreeSet<Id>);
 
 impl LockedSince {
@@ -112,7 +114,7 @@ impl LockedSince {
             let Some(user) = entry.user.as_ref().and_then(|user| Id::named(user.id.as_bytes())) else {
                 return true;
             };
-            // A lock after wrong passwords has no actor.
+            // An automatic lockout after failed logins has no actor.
             if entry.event == Event::Locked.name() && entry.actor.is_some() {
                 users.insert(user);
             } else if entry.event == Event::Unlocked.name() {
@@ -123,7 +125,7 @@ impl LockedSince {
         Ok(LockedSince(users))
     }
 
-    /// Locks those of them again who were restored.
+    /// Relocks the users for which `is_restored` is true.
     pub fn apply(&self, change: &mut Change<'_>, is_restored: impl Fn(Id) -> bool) -> Result<()> {
         for id in self.0.iter().copied().filter(|id| is_restored(*id)) {
             if let Some(mut user) =

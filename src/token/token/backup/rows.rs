@@ -22,10 +22,10 @@ fn length_of(bytes: usize) -> Result<[u8; 4]> {
     u32::try_from(bytes).map(u32::to_le_bytes).map_err(|_| Error::DeviceMemory.because("a row over 4 GiB"))
 }
 
-/// Writes the next row.
+/// Encodes a row into the stream.
 pub fn write(out: &mut Sealer, row: &Row) -> Result<()> {
     let (kind, payload) = match row {
-        // The token's secrets go through no buffer but the chunk's.
+        // Write piece by piece, so that the token's secrets are copied only into the stream's chunk buffer.
         Row::Identity(identity) => {
             let ring = identity.ring.encode();
             out.write(&[IDENTITY])?;
@@ -43,7 +43,7 @@ pub fn write(out: &mut Sealer, row: &Row) -> Result<()> {
     out.write(&payload)
 }
 
-/// The next row; `None` at the end of an intact stream.
+/// Reads the next row. Returns `None` at the end of an intact stream.
 pub fn read(from: &mut Opener) -> Result<Option<Row>> {
     if from.at_end()? {
         return Ok(None);
@@ -53,7 +53,7 @@ pub fn read(from: &mut Opener) -> Result<Option<Row>> {
     let length = u32::from_le_bytes([start[1], start[2], start[3], start[4]]) as usize;
     let unknown =
         || Error::EncryptedDataInvalid.because("the backup holds a row that this version cannot read");
-    // Whoever wrote this had the backup's key. Still, a length beyond the file must not fill the memory.
+    // The length is authenticated, but still must not cause an allocation larger than the file.
     if length as u64 > from.all {
         return Err(unknown());
     }

@@ -1,5 +1,5 @@
-//! Scheduled backups: the schedule in the token's own record, the backups in a folder, and which of them are old enough
-//! to be removed.
+//! Scheduled backups and retention: stores the schedule in the token record, lists the backups in a directory, and
+//! prunes old ones.
 
 use super::header::{BackupFile, Header, SUFFIX};
 use super::maker::{Maker, Makers};
@@ -18,24 +18,24 @@ use std::time::{Duration, SystemTime};
 use strongroom_base::error::{Error, Result};
 use strongroom_model::object::Value;
 
-/// A field of the token's own record (`records/token.rs` has others): the schedule as JSON.
+/// The field of the token record that holds the schedule as JSON. See `records/token.rs` for the other fields.
 const SCHEDULE: u64 = 30;
-/// How many days backups can be kept: 7 to 379, as in AWS CloudHSM.
+/// The allowed retention period in days: 7 to 379, as in AWS CloudHSM.
 pub const KEEP_DAYS: std::ops::RangeInclusive<u32> = 7..=379;
 pub const DEFAULT_KEEP_DAYS: u32 = 90;
-/// A backup that is later than now by more than this was made while a clock was wrong. The clocks of a cluster's hosts
-/// differ, and some are set to local time.
+/// A backup dated further in the future than this is attributed to a wrong clock. The tolerance is large because the
+/// clocks of cluster hosts differ, and some are set to local time.
 const AHEAD: Duration = Duration::from_secs(24 * 60 * 60);
-/// How many names an entry of the audit log has at most.
+/// Maximum number of file names listed in one audit entry.
 const MOST_NAMES: usize = 10;
 
-/// When and for whom backups are made, as an officer decided.
+/// The backup schedule set by an officer: interval, retention, directory and recipients.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Schedule {
     pub every_hours: u32,
     pub keep_days: u32,
     pub folder: PathBuf,
-    /// Public halves of recovery keys.
+    /// Recovery public keys.
     pub recipients: Vec<String>,
 }
 
@@ -73,19 +73,19 @@ fn check_days(days: u32) -> Result<()> {
 #[derive(Default)]
 pub struct Newest {
     pub file: Option<BackupFile>,
-    /// The latest one that is of the future.
+    /// The newest future-dated backup.
     pub ahead: Option<BackupFile>,
 }
 
-/// A file in a folder of backups.
+/// One file in a backup directory.
 pub struct Listed {
     pub path: PathBuf,
     pub bytes: u64,
-    /// `None`: this is no backup, or its first bytes are damaged.
+    /// `None` if the file is not a backup, or its header is damaged.
     pub header: Option<Header>,
-    /// It is as it was written, according to its checksum. Only `verify` with the secret can tell whether it opens.
+    /// Whether the file matches its checksum. Only `verify`, with the secret, can show that it decrypts.
     pub intact: bool,
-    /// Who made it; `None` for a file without a header, and on a host without a token.
+    /// The backup's origin. `None` if the file has no header, or this host has no token.
     pub maker: Option<Maker>,
 }
 
@@ -95,7 +95,7 @@ impl Listed {
         self.header.as_ref().and_then(Header::made_at)
     }
 
-    /// Whether the backup is of the future: a clock was wrong when it was made, or is now.
+    /// Returns whether the backup is dated in the future, which means that a clock was or is wrong.
     pub fn is_ahead(&self, now: SystemTime) -> bool {
         self.made().is_some_and(|made| is_ahead(made, now))
     }
@@ -146,7 +146,8 @@ impl Token {
         })
     }
 
-    /// The files in a folder whose names are those of backups, the newest first. Reads them completely.
+    /// Lists the files with the backup extension in a directory, newest first. Reads each one completely to verify its
+    /// checksum.
     pub fn list_backups(&self, folder: &Path, watch: &mut dyn FnMut(u64, u64)) -> Result<Vec<Listed>> {
         let store = if self.is_made() { Some(self.store()?) } else { None };
         let makers = store.as_ref().map(|store| Makers::of(self, store)).transpose()?;
@@ -156,7 +157,7 @@ impl Token {
         for (done, path) in paths.into_iter().enumerate() {
             watch(done as u64, all);
             let bytes = fs::metadata(&path).map_or(0, |file| file.len());
-            // A damaged file is shown in the list, and is no error.
+            // A damaged file is listed rather than treated as an error.
             let file = BackupFile::open(&path).ok();
             let header = file.as_ref().map(|file| file.header.clone());
             let maker = header.as_ref().zip(makers.as_ref()).map(|(header, makers)| makers.maker(header));
@@ -167,7 +168,7 @@ impl Token {
         Ok(found)
     }
 
-    /// The newest backups of this token in a folder, according to the headers. Nothing else in the files is read.
+    /// Finds this token's newest backups in a directory. Reads only the headers.
     pub fn newest_backup(&self, folder: &Path, now: SystemTime) -> Result<Newest> {
         let store = self.store()?;
         let makers = Makers::of(self, &store)?;
@@ -186,8 +187,8 @@ impl Token {
         Ok(found)
     }
 
-    /// Removes the backups of this host, and of its cluster, that are older than so many days, but never the newest one
-    /// that is intact. Answers which files were removed. Needs an officer.
+    /// Removes backups of this host or its cluster that are older than `keep_days`, but never the newest intact one.
+    /// Returns the removed paths. Requires an officer.
     pub fn prune(
         &self,
         access: Access<'_>,
@@ -199,8 +200,8 @@ impl Token {
         self.remove_old(access, folder, (keep_days, None), now)
     }
 
-    /// Removes old backups from the schedule's folder, after the schedule's number of days, as far as newer ones cover this
-    /// time. Needs no login.
+    /// Removes backups older than the schedule's retention period from its directory, provided that newer backups cover
+    /// that period. Requires no login.
     pub fn prune_as_scheduled(&self, access: Access<'_>, now: SystemTime) -> Result<Vec<PathBuf>> {
         let schedule = self.schedule()?.ok_or_else(|| Error::ArgumentsBad.because("nothing is scheduled"))?;
         let host = Login::of_host(&*self.store()?)?;
@@ -238,10 +239,11 @@ impl Token {
     }
 }
 
-/// Those of a host's backups, the newest first, that are older than `keep`. The newest intact one never is.
+/// Returns the backups that are older than `keep`, never including the newest intact one. `backups` is sorted newest
+/// first.
 ///
-/// With the schedule's interval `every`, the time between two backups counts for no more than that. So a clock that leaps
-/// ahead makes no backup old, and neither does a host that was off: first there have to be new ones for the whole time.
+/// If the schedule's interval `every` is given, a gap between two backups adds at most that much to their age. A clock
+/// jump or a long shutdown then expires nothing until new backups cover the whole retention period.
 fn older(backups: &[Listed], keep: Duration, every: Option<Duration>, now: SystemTime) -> Vec<PathBuf> {
     let mut last_good: Option<(SystemTime, Duration)> = None;
     let mut gone = Vec::new();

@@ -1,8 +1,10 @@
-//! The encrypted part of a backup: chunks of 64 KiB, each under AES-256-GCM. The nonce says which chunk it is and
-//! whether it is the last one (STREAM, Hoang and others 2015). The header's hash is the associated data. So a file that
-//! was cut, reordered, exchanged, lengthened or altered does not open, nor does one with another header.
+//! Streaming authenticated encryption for backups, in 64 KiB chunks of AES-256-GCM.
 //!
-//! The last chunk is followed by the SHA-256 of everything before it, which somebody without the key can check.
+//! The nonce encodes the chunk's index and a last-chunk flag (STREAM, Hoang and others 2015), and the header's hash is
+//! the associated data. Decryption therefore detects truncation, extension, modification, reordered or substituted
+//! chunks, and a different header.
+//!
+//! The last chunk is followed by the SHA-256 of everything before it, which can be checked without the key.
 
 use crate::store::file_error;
 use std::fs::File;
@@ -17,7 +19,7 @@ const CHUNK: usize = 64 * 1024;
 const TAG: usize = 16;
 /// Bytes of the checksum at the end.
 pub const CHECKSUM: u64 = 32;
-/// So many bytes are written before a sync: many small syncs hinder other writers of the disk less than one large one.
+/// Bytes written between syncs. Many small syncs delay other writers to the disk less than one large sync.
 const SYNC_EVERY: usize = 1 << 20;
 
 fn nonce(number: u64, last: bool) -> [u8; 12] {
@@ -42,12 +44,12 @@ pub struct HashingFile {
 }
 
 impl HashingFile {
-    /// `path` is for messages.
+    /// `path` is used only in error messages.
     pub fn new(file: File, path: &Path) -> HashingFile {
         HashingFile { file, path: path.to_owned(), hash: Context::new(Hash::Sha256), unsynced: 0, written: 0 }
     }
 
-    /// `DeviceMemory` when the disk is full.
+    /// Writes and hashes `bytes`. Fails with `DeviceMemory` if the disk is full.
     pub fn write(&mut self, bytes: &[u8]) -> Result<()> {
         let failed = |e| file_error(&self.path, &e);
         self.file.write_all(bytes).map_err(failed)?;
@@ -61,7 +63,7 @@ impl HashingFile {
         Ok(())
     }
 
-    /// The hash of everything that was written so far: that of the header, when nothing else was.
+    /// Returns the hash of everything written so far.
     pub fn so_far(&self) -> [u8; 32] {
         let mut hash = [0; 32];
         self.hash.clone().finish(&mut hash);
@@ -89,7 +91,7 @@ pub struct Sealer {
 }
 
 impl Sealer {
-    /// Begins the stream. `out` has the header, and nothing else yet.
+    /// Starts the stream. Exactly the header must have been written to `out`.
     pub fn new(out: HashingFile, backup_key: &Secret) -> Result<Sealer> {
         let header = out.so_far();
         let key = key(backup_key, &header)?;
@@ -119,7 +121,7 @@ impl Sealer {
         Ok(())
     }
 
-    /// Writes the last chunk and the checksum, and syncs all of it to the disk. Answers the file's length.
+    /// Writes the last chunk and the checksum, and syncs the file. Returns the file's length.
     pub fn finish(mut self) -> Result<u64> {
         self.flush(true)?;
         self.out.finish()
@@ -132,19 +134,19 @@ pub struct Opener {
     path: PathBuf,
     key: GcmKey,
     header: [u8; 32],
-    /// Bytes of chunks that were not read yet, and of all chunks.
+    /// Bytes of ciphertext not yet read, out of `total`.
     left: u64,
     pub all: u64,
     hash: Context,
     chunk: Secret,
-    /// The part of `chunk` that is decrypted and was not taken yet.
+    /// The decrypted range of `chunk` that has not been consumed yet.
     ready: std::ops::Range<usize>,
     sealed: Vec<u8>,
     number: u64,
 }
 
 impl Opener {
-    /// `hash` is that of the header, which was just read; `left` counts the bytes up to the checksum.
+    /// `hash` must cover the header, which was just read. `remaining` is the number of bytes up to the checksum.
     pub fn new(file: File, path: &Path, backup_key: &Secret, hash: Context, left: u64) -> Result<Opener> {
         let mut header = [0; 32];
         hash.clone().finish(&mut header);
@@ -167,7 +169,7 @@ impl Opener {
         Error::EncryptedDataInvalid.because(format_args!("{}: {why}", self.path.display()))
     }
 
-    /// Decrypts the next chunk; false at the end.
+    /// Decrypts the next chunk. Returns false at the end of the stream.
     fn fill(&mut self) -> Result<bool> {
         if self.left == 0 {
             return if self.number == 0 { Err(self.damaged("the backup is cut off")) } else { Ok(false) };
@@ -198,7 +200,7 @@ impl Opener {
         Ok(true)
     }
 
-    /// Whether everything was read. If so, the checksum was right, too.
+    /// Returns whether the stream is exhausted, and if so verifies the checksum.
     pub fn at_end(&mut self) -> Result<bool> {
         if !self.ready.is_empty() || self.fill()? && !self.ready.is_empty() {
             return Ok(false);
@@ -222,7 +224,7 @@ impl Opener {
         Ok(())
     }
 
-    /// Bytes of the file that were read.
+    /// Returns the number of ciphertext bytes read so far.
     pub fn done(&self) -> u64 {
         self.all - self.left
     }

@@ -1,4 +1,5 @@
-//! Restores one key into the present token, with all its versions: older ones open what was encrypted before.
+//! Restores one key into the current token. All its versions are restored, because older versions are needed to decrypt
+//! older data.
 
 use super::active_versions::{ActiveVersions, RotationLog};
 use super::contents::Contents;
@@ -32,7 +33,7 @@ pub(super) fn no_object(id: Id) -> Error {
     Error::ArgumentsBad.because(format_args!("the backup has no object {id}"))
 }
 
-/// The objects of a backup that are wanted.
+/// Selects the objects to restore from a backup.
 #[derive(Clone, Copy)]
 pub(super) enum Wanted {
     /// All versions of the key whose first version has this id.
@@ -50,7 +51,7 @@ impl Wanted {
     }
 }
 
-/// An object of a backup, and the ids by which its first version is found.
+/// Finds one object in a backup, and collects all object ids as candidates for its key's first version.
 #[derive(Default)]
 pub(super) struct Sought {
     id: Id,
@@ -63,7 +64,7 @@ impl Sought {
         Sought { id, ..Sought::default() }
     }
 
-    /// Takes the backup's next row.
+    /// Processes the backup's next row.
     pub fn take(&mut self, row: &Row) {
         let Row::Record(row) = row else { return };
         if row.record.header.kind == Kind::Object {
@@ -74,8 +75,8 @@ impl Sought {
         }
     }
 
-    /// The id of the key's first version, and the object's row. `rotated`: further ids of keys that were rotated. `ArgumentsBad` if the
-    /// backup has no such object.
+    /// Returns the id of the key's first version, and the object's row. `rotated` supplies more candidate ids, from
+    /// keys known to have been rotated. Fails with `ArgumentsBad` if the backup has no such object.
     pub fn series(
         self,
         contents: &Contents,
@@ -93,8 +94,8 @@ impl Sought {
 }
 
 impl Token {
-    /// Restores the versions of a key that are missing here, or with [`What::Version`] one object alone. With `force`,
-    /// replaces the object with this id, too.
+    /// Restores a key's missing versions, or a single object for [`What::Version`]. With `force`, also replaces the
+    /// named object if it exists.
     pub(super) fn restore_key(
         &self,
         access: Access<'_>,
@@ -139,14 +140,14 @@ impl Token {
     }
 }
 
-/// The versions of a key in a backup.
+/// A single-key restore, with the key's versions from the backup.
 struct Versions<'a> {
     contents: &'a Contents,
     rows: Vec<RecordRow>,
-    /// All restrictions of keys in the backup.
+    /// All restrictions records in the backup.
     said: Vec<RecordRow>,
     wanted: Wanted,
-    /// The one that was named.
+    /// The object that the caller named.
     id: Id,
     /// The id of the first version.
     series: Id,
@@ -210,7 +211,8 @@ impl Versions<'_> {
         self.rows.iter().filter(move |row| is_all || row.record.header.id == self.id)
     }
 
-    /// The versions to restore, and whether a present one is among them. `ActionProhibited` if there is none.
+    /// Returns the versions to restore, and whether one of them replaces an existing object. Fails with
+    /// `ActionProhibited` if there is nothing to restore.
     fn missing(&self, change: &Change<'_>, force: bool) -> Result<(BTreeSet<Id>, bool)> {
         let (mut missing, mut replaced) = (BTreeSet::new(), false);
         for row in self.wanted_rows() {
@@ -230,7 +232,7 @@ impl Versions<'_> {
         Ok((missing, replaced))
     }
 
-    /// Checks that what is here of the key belongs to the owner of then. `ActionProhibited`.
+    /// Checks that the key's existing versions have the same owner as in the backup. Fails with `ActionProhibited`.
     fn still_belongs_to(&self, change: &mut Change<'_>, owner: Id) -> Result<()> {
         let mut others = Vec::new();
         for row in self.wanted_rows() {
@@ -239,7 +241,7 @@ impl Versions<'_> {
             let then = whose(&row.record, |record| change.open_body(record, BodyKey::Seal))?;
             others.extend((now != then).then_some((present.header.id, now)));
         }
-        // Versions that the backup does not know are found in the scope of their owner.
+        // Versions created after the backup are indexed in their owner's scope, so search every user's.
         if let (Wanted::Versions(first), true) = (self.wanted, owner != Id::NONE) {
             let users: Vec<Id> = change.list(Kind::User)?.into_iter().map(|user| user.id).collect();
             let later = change.find(Kind::Object, &users, &[series_term(first)])?;
@@ -252,7 +254,7 @@ impl Versions<'_> {
         )))
     }
 
-    /// Why the owner could not open what comes back.
+    /// Builds the error that explains why the owner could not decrypt the restored key.
     fn without_owner(&self, change: &mut Change<'_>, owner: Id) -> Result<Error> {
         let then = self.contents.people.get(&owner).map_or("its owner", |user| user.name.as_str());
         Ok(refused(match change.user(owner)? {

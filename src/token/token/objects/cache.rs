@@ -1,5 +1,5 @@
-//! Opened records in memory, kept in step with the file. Each lookup sees the commits of other processes; the use of a
-//! key sees them within [`FRESH_MS`].
+//! The cache of decrypted objects, and its invalidation. Every object lookup sees other processes' commits immediately;
+//! key operations see them within [`MAX_CACHE_AGE_MS`].
 
 use crate::store::{BodyKey, Kind, ReadRecords, Store};
 use crate::token::objects::handles::{Cached, Place};
@@ -21,20 +21,22 @@ use strongroom_model::object::restrictions::keep;
 use strongroom_model::object::{Object, Template, version};
 use strongroom_model::token::Handle;
 
-/// For how many milliseconds a look at the file is good enough to use a key.
+/// How long after the last check for changes a cached key may still be used, in milliseconds.
 const FRESH_MS: u64 = 50;
 
-/// The same to begin an operation. Less, so that the next call, which works with the key, rarely has to look itself.
+/// The same limit for starting an operation. It is shorter, so that the following call, which uses the key, rarely has
+/// to check again.
 const FRESH_TO_BEGIN_MS: u64 = FRESH_MS / 2;
 
-/// The kernel's coarse clock: good to a few milliseconds, and a quarter of the price of the fine one.
+/// Reads the kernel's coarse monotonic clock. It is accurate to a few milliseconds, and costs a quarter as much as the
+/// precise clock.
 fn now_ms() -> u64 {
     let now = clock_gettime(ClockId::MonotonicCoarse);
     now.tv_sec as u64 * 1000 + now.tv_nsec as u64 / 1_000_000
 }
 
 impl Opened {
-    /// Whether the caller may know of it.
+    /// Returns whether the caller may see this object.
     pub(super) fn seen_by(&self, login: Option<&Arc<Login>>) -> bool {
         policy::may_see(login, true, self.holder != Id::NONE)
             && (self.holder == Id::NONE || login.is_some_and(|login| login.user == self.holder))
@@ -42,17 +44,17 @@ impl Opened {
 }
 
 impl Token {
-    /// Drops from memory what other processes changed since the last look.
+    /// Invalidates cached objects that other processes have changed since the last check.
     pub(in crate::token) fn look(&self, store: &Store) -> Result<()> {
         self.look_at(store, store.data_version()?)
     }
 
-    /// Drops what other processes changed from memory. `version`: the version that the file has now.
+    /// Like `refresh_cache`, for a caller that has already read the file's data `version`.
     pub(in crate::token) fn look_at(&self, store: &Store, version: i64) -> Result<()> {
         let first = !self.is_fresh();
         self.take_changes(store, version)?;
         if first {
-            // This may wait for other processes. The next look sees what they change meanwhile.
+            // This may block on other processes. The next refresh picks up whatever they change in the meantime.
             store.tidy(Duration::ZERO);
         }
         Ok(())
@@ -64,7 +66,7 @@ impl Token {
             return Ok(());
         }
         if self.index.read().file != Some(store.number()) {
-            // Another application of this process may have opened another token in its place.
+            // Another application in this process may have opened a different token file at the same path.
             let mut index = self.index_for_change();
             if index.file.replace(store.number()).is_some() {
                 index.forget_token();
@@ -75,7 +77,7 @@ impl Token {
         let changes = match store.changes(seen) {
             Ok(changes) => changes,
             Err(error) => {
-                // Perhaps another process initialised the token anew: then the next use opens the new one.
+                // Another process may have reinitialised the token. Drop the store, so that the next call reopens it.
                 self.replace_store(None);
                 return Err(error);
             }
@@ -104,8 +106,8 @@ impl Token {
         Ok(())
     }
 
-    /// A record opened for the caller, from memory or from the file. `None` when there is none, or when the caller may
-    /// not see it.
+    /// Returns a record decrypted for the caller, from the cache or the file. Returns `None` if it does not exist or
+    /// the caller may not see it.
     pub(in crate::token) fn open_record(
         &self,
         store: &Store,
@@ -115,7 +117,7 @@ impl Token {
         Ok(self.open_cached(store, login, id)?.map(|cached| cached.opened))
     }
 
-    /// As [`Token::open_record`], with what a search needs to order the record.
+    /// Like [`Token::open_record`], but also returns the fields by which searches order their results.
     pub(super) fn open_cached(
         &self,
         store: &Store,
@@ -126,7 +128,7 @@ impl Token {
             let index = self.index.read();
             ((index.version, self.generation()), index.opened(id).cloned())
         };
-        // A record that another login opened is opened again: that login's keys may not be this one's.
+        // A record cached by another login is decrypted again, since that login may have different keys.
         if let Some(known) = known.filter(|known| known.opened.seen_by(login)) {
             return Ok(Some(known));
         }
@@ -153,20 +155,22 @@ impl Token {
         let opened = Opened { header, holder: if private { holder } else { Id::NONE }, key };
         let cached = Cached { opened, row, has_own_data_key };
         let mut index = self.index.write();
-        // If someone looked at the file or changed it meanwhile, this form may be outdated: do not keep it.
+        // Do not cache the result if the file was refreshed or changed in the meantime: it may be stale.
         if (index.version, self.generation()) == before {
             index.keep(id, cached.clone());
         }
         Ok(Some(cached))
     }
 
-    /// The object as it is now, including the commits of other processes. `ObjectHandleInvalid` when it is gone, or
-    /// when the caller may not see it. A mechanism does not take what this returns: see [`Token::key_for_use`].
+    /// Returns the object's current state, including other processes' commits. Fails with `ObjectHandleInvalid` if it
+    /// is gone or the caller may not see it. The result cannot be passed to a mechanism: use [`Token::key_for_use`] for
+    /// that.
     pub fn object(&self, access: Access<'_>, handle: Handle) -> Result<impl Deref<Target = Key> + use<>> {
         self.resolve(access, handle).map(|(_, key)| key)
     }
 
-    /// Looks for the record of a handle that a program has from another process: a service that ended, or its parent.
+    /// Assigns handles to all visible records, in order to resolve a handle issued by another process: a previous
+    /// service instance, or the parent process.
     fn meet(&self, access: Access<'_>, handle: Handle) -> Result<()> {
         let store = self.looked()?;
         let user = access.login.map_or(Id::NONE, |login| login.user);
@@ -181,7 +185,7 @@ impl Token {
         self.index.write().meet(all, version, user)
     }
 
-    /// The object with its record; `None` for an object that is only in memory.
+    /// Resolves a handle to its record and its object. The record is `None` for an in-memory object.
     pub(in crate::token) fn resolve(
         &self,
         access: Access<'_>,
@@ -210,7 +214,8 @@ impl Token {
         }
     }
 
-    /// As [`Token::resolve`], if the caller may do this to the object. Errors of the policy, and `SessionReadOnly`.
+    /// Like [`Token::resolve`], but also checks that the caller may perform `operation`. Fails with policy errors, or
+    /// `SessionReadOnly`.
     pub(in crate::token) fn resolve_for(
         &self,
         access: Access<'_>,
@@ -222,17 +227,17 @@ impl Token {
         Ok((found, key))
     }
 
-    /// Whether the caller may do this to an object: `ObjectHandleInvalid`, and errors of the policy.
+    /// Checks that the caller may perform `operation` on an object. Fails with `ObjectHandleInvalid`, or policy errors.
     pub fn may(&self, access: Access<'_>, operation: Operation, handle: Handle) -> Result<()> {
         self.resolve_for(access, operation, handle).map(drop)
     }
 
-    /// Whether a key that was looked up at this generation may be used without another look.
+    /// Returns whether a key looked up at `generation` may be reused without refreshing the cache.
     pub fn still_valid(&self, key: &Key, generation: u64) -> bool {
         generation == self.generation() && (!(key.is_token() || key.is_private()) || self.is_fresh())
     }
 
-    /// How many milliseconds ago this process looked at the file.
+    /// Returns the milliseconds since this process last checked the file for changes.
     fn look_age(&self) -> u64 {
         now_ms().saturating_sub(self.looked.load(Ordering::Relaxed))
     }
@@ -242,20 +247,20 @@ impl Token {
         self.look_age() <= FRESH_TO_BEGIN_MS
     }
 
-    /// Whether an operation may go on with a private or stored key that was looked up at this generation.
+    /// Returns whether an active operation may keep using a private or token key that was looked up at `generation`.
     pub fn may_go_on(&self, generation: u64) -> bool {
         generation == self.generation() && self.look_age() <= FRESH_MS
     }
 
-    /// The key of a handle: from memory, if it is there and the file was looked at within 50 ms. `KeyHandleInvalid`,
-    /// `UserNotLoggedIn` after the login ended, and errors of the policy. Nothing says yet what the key may do: see
-    /// [`Token::key_for_use`].
+    /// Returns the key for a handle, from the cache if the file was checked within the last 50 ms. Fails with
+    /// `KeyHandleInvalid`, with `UserNotLoggedIn` if the login has ended, or with policy errors. Usage is not checked
+    /// here: see [`Token::key_for_use`].
     pub(in crate::token) fn key(&self, access: Access<'_>, handle: Handle) -> Result<Arc<Key>> {
         self.key_and(access, handle, |_, _| ()).map(|(key, ())| key)
     }
 
-    /// A copy in a session (`made`: as it was made) is restricted as its original is now, and is used as long as that one
-    /// may be used.
+    /// Applies the original key's current restrictions to a session copy, and fails if the original is no longer
+    /// usable. `as_created` is the copy before any such restrictions.
     pub(super) fn follow_original(
         &self,
         access: Access<'_>,
@@ -276,12 +281,12 @@ impl Token {
         Ok(())
     }
 
-    /// Remembers that an object was copied. A copy in the file is a key of its own.
+    /// Links a session copy to its original. A copy that is a token object is an independent key, and is not linked.
     pub fn copied(&self, original: Handle, copy: Handle) {
         self.index.write().link(original, copy);
     }
 
-    /// [`Token::key`], and the answer to a question about the same key.
+    /// Like [`Token::key`], but also returns the result of calling `inspect` on the key.
     pub(super) fn key_and<T>(
         &self,
         access: Access<'_>,
@@ -289,7 +294,7 @@ impl Token {
         ask: impl Fn(&Key, Option<&Opened>) -> T,
     ) -> Result<(Arc<Key>, T)> {
         if access.login.is_some() && !self.is_fresh() {
-            // Keys that are only in memory end with their user, too.
+            // In-memory keys must also become unusable when their user's login ends.
             self.looked()?;
         }
         let may = |key: &Arc<Key>, found: Option<&Opened>| {
@@ -321,7 +326,7 @@ impl Token {
             _ => {}
         }
         let (found, key) = self.resolve(access, handle).map_err(|error| match error {
-            // Whoever does not know that their login ended would look for the key.
+            // Report the ended login, or the caller would think that the key is missing.
             Error::ObjectHandleInvalid => {
                 let ended = access.login.filter(|login| login.ended());
                 ended.map_or(Error::KeyHandleInvalid, |login| login.refused())

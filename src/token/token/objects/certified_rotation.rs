@@ -1,13 +1,13 @@
-//! The next version of a key pair waits beside it for a certificate, and then takes its place.
+//! Two-phase rotation of key pairs: the new version stays pending until it has a certificate, and then becomes active.
 //!
-//! Others know a key pair by its certificate or its public half. A server that finds the new key and has the old
-//! certificate does not start. So the old key signs, and its label finds it, until the owner brings a certificate for
-//! the next version into the token, or says that there is one elsewhere. Even then the old key signs until the end of the
-//! next day: programs that run go on with the certificate that they have. A certificate that is expired or not yet valid
-//! finishes no rotation.
+//! Peers know a key pair by its certificate or public key, and a server that finds a new key next to an old certificate
+//! fails to start. So the old key keeps signing, under its label, until the owner imports a certificate for the new
+//! version or confirms that one exists elsewhere. Even then the old key can sign until the end of the next day, because
+//! running programs keep the certificate that they loaded. An expired or not yet valid certificate does not finish a
+//! rotation.
 //!
-//! No attribute says that a version waits. It waits while an earlier one of its series is not CKA_STRONGROOM_RETIRED,
-//! which every build understands: hosts of a cluster need not be of one build.
+//! No attribute marks a version as pending. It is pending while an earlier version in its series is not
+//! CKA_STRONGROOM_RETIRED. Every build understands that rule, which matters because a cluster can mix builds.
 
 use crate::audit::{Event, Note};
 use crate::token::objects::rotation::{Begins, day, follow, replace, rewrite, sharers};
@@ -27,7 +27,8 @@ use strongroom_model::object::certificate::{Period, without_period_suffix};
 use strongroom_model::object::{AttributeType, Object, Value, restrictions, version};
 use strongroom_model::token::{Handle, Rotated};
 
-/// The modulus or the point of a certificate or a public key, as its private key has it. `None` for other kinds of key.
+/// Returns the modulus or EC point of a certificate or public key, encoded as in the private key's attributes. Returns
+/// `None` for other key types.
 pub(super) fn public_value(object: &Object) -> Option<(AttributeType, Value)> {
     match pkcs8::decode_public(object.bytes(CKA_PUBLIC_KEY_INFO))? {
         PublicKey::Rsa(key) => Some((CKA_MODULUS, Value::Bytes(key.modulus))),
@@ -38,12 +39,12 @@ pub(super) fn public_value(object: &Object) -> Option<(AttributeType, Value)> {
     }
 }
 
-/// The attribute by which the private half of a certificate's key is found.
+/// Returns an attribute by which to search for a certificate's private key.
 fn key_of(certificate: &Object) -> Option<(AttributeType, Value)> {
     public_value(certificate).or_else(|| {
         let info = certificate.bytes(CKA_PUBLIC_KEY_INFO);
         let id = match pkcs8::decode_public(info) {
-            // The next version of a pair has this SHA-1 as its CKA_ID.
+            // A new version of a key pair has this SHA-1 as its CKA_ID.
             Some(_) => Hash::Sha1.digest(pkcs8::public_bits(info)?).to_vec(),
             None => certificate.bytes(CKA_ID).to_vec(),
         };
@@ -57,8 +58,8 @@ fn period(object: &Object) -> Period {
     der.and_then(|der| Period::of(der, SystemTime::now())).unwrap_or(Period::Valid)
 }
 
-/// The CKA_IDs that programs compute from a key (SHA-1 of the public key, or of an RSA key's modulus, as NSS does). Any
-/// other one was chosen by a person.
+/// Returns the CKA_IDs that programs derive from a key: SHA-1 of the public key, or of the RSA modulus as NSS does. Any
+/// other id is assumed to be user-chosen.
 fn computed_ids(certificate: &Object) -> Vec<Vec<u8>> {
     let info = certificate.bytes(CKA_PUBLIC_KEY_INFO);
     let modulus = match pkcs8::decode_public(info) {
@@ -69,7 +70,7 @@ fn computed_ids(certificate: &Object) -> Vec<Vec<u8>> {
     values.into_iter().flatten().map(|value| Hash::Sha1.digest(&value)).collect()
 }
 
-/// A private key with its public halves and certificates.
+/// A private key with its public keys and certificates.
 struct Pair {
     key: Opened,
     others: Vec<Opened>,
@@ -84,8 +85,8 @@ impl Pair {
         self.key.key.object().bytes(CKA_LABEL)
     }
 
-    /// The label for an object that takes the place of this pair's one of its class. `waited`: the new key's until now.
-    /// `None`: the object keeps its own.
+    /// Returns the label that `object` inherits from this pair's object of the same class, or `None` if it keeps its
+    /// own. `pending_label` is the new key's label while pending.
     fn label_for(&self, object: &Object, waited: &[u8]) -> Option<Vec<u8>> {
         let plain_label = |object: &Object| {
             let label = object.bytes(CKA_LABEL);
@@ -103,15 +104,15 @@ impl Pair {
 }
 
 impl Token {
-    /// Makes the next version of a key pair, which waits beside it: the old one signs and keeps its label. If a version
-    /// waits already, answers that one; for a secret key that is `ActionProhibited`. Other errors as for
+    /// Creates a pending version of a key pair. The old version keeps signing and keeps its label. If a pending version
+    /// already exists, returns that one, or for a secret key fails with `ActionProhibited`. Other errors are as for
     /// [`Token::rotate`].
     pub fn prepare_rotation(&self, access: Access<'_>, key: Handle) -> Result<Rotated> {
         self.new_version(access, key, Begins::Beside)
     }
 
-    /// Lets the version that waits beside a key take its place, with its labels and users. The old one signs until the
-    /// end of the next day. `ActionProhibited`: the key is not the caller's, or nothing waits.
+    /// Activates a key's pending version, which takes over the labels and grantees. The old version can sign until the
+    /// end of the next day. Fails with `ActionProhibited` if the caller does not own the key, or no version is pending.
     pub fn finish_rotation(&self, access: Access<'_>, key: Handle) -> Result<Rotated> {
         for _ in 0..TRIES {
             match self.finish_once(access, key) {
@@ -146,7 +147,7 @@ impl Token {
                 }
             }
             for one in new.all() {
-                // The successor of a key whose time is over is there to be used.
+                // The new version must not inherit an end date that has already passed.
                 let mut object = version::without_past_end(one.key.object(), day(0));
                 if let Some(mut label) = old.label_for(&object, new.label()) {
                     if new.has_valid_certificate() && !label.is_empty() {
@@ -159,7 +160,7 @@ impl Token {
                     rewrite(change, login, one, &object, &[])?;
                     continue;
                 }
-                // What was said meanwhile of the old version holds for the one that follows it.
+                // Restrictions placed on the old version in the meantime also apply to the new one.
                 restrictions::keep(&version::without_past_end(key.object(), day(0)), &mut object);
                 follow(change, &old.key, (&object, one.header.id), None)?;
                 rewrite(change, login, one, &object, std::slice::from_ref(&users))?;
@@ -174,7 +175,7 @@ impl Token {
         self.rotated(access, &new.key)
     }
 
-    /// The handles and the number of a version, for its owner.
+    /// Returns the handles and version number of a key version, for its owner.
     pub(in crate::token) fn rotated(&self, access: Access<'_>, version: &Opened) -> Result<Rotated> {
         let public = self.public_halves(access, &version.key)?;
         let mut index = self.index.write();
@@ -185,8 +186,7 @@ impl Token {
         })
     }
 
-    /// Gives a new certificate the CKA_ID of its key, by which programs find one beside the other. An id that somebody chose
-    /// stays.
+    /// Gives a new certificate its key's CKA_ID, by which programs match the two. A user-chosen id is left unchanged.
     pub(in crate::token) fn join_key(&self, access: Access<'_>, certificate: &mut Object) -> Result<()> {
         let (id, computed) = (certificate.bytes(CKA_ID), computed_ids(certificate));
         if !id.is_empty() && !computed.iter().any(|computed| computed == id) {
@@ -204,8 +204,8 @@ impl Token {
         Ok(())
     }
 
-    /// Certificates came into the token: a key that waited for one takes its place. The certificates are stored
-    /// already, so errors here are only logged; `strongroom key rotate --finish` makes up for them.
+    /// Activates any pending versions that these new certificates certify. The certificates are already stored, so
+    /// errors are only logged; `strongroom key rotate --finish` can complete the rotation later.
     pub(in crate::token) fn certified(&self, access: Access<'_>, certificates: &[Object]) {
         for certificate in certificates {
             if let Err(error) = self.certified_by(access, certificate) {
@@ -221,7 +221,7 @@ impl Token {
                 if period(certificate) == Period::Valid {
                     self.finish_rotation(access, before)?;
                 } else {
-                    // Not a warning: the command prints those, and it reports this itself.
+                    // Not a warning: the CLI prints warnings, and already reports this case itself.
                     log::info!("the certificate is not valid today, so its key stays a pending version");
                 }
                 continue;
@@ -237,7 +237,8 @@ impl Token {
         Ok(())
     }
 
-    /// Whether the token holds a certificate for a private key. Any user can make this true, so it must not end a wait.
+    /// Returns whether the token has a certificate for a private key. Any user can make this true, so it must not be
+    /// used to activate a pending version.
     pub fn is_certified(&self, access: Access<'_>, key: Handle) -> Result<bool> {
         let (_, key) = self.resolve(access, key)?;
         let id = (CKA_ID, Value::Bytes(key.object().bytes(CKA_ID).to_vec()));
@@ -253,7 +254,7 @@ impl Token {
         Ok(Pair { key, others })
     }
 
-    /// The label for a version that waits beside one with this label. No other object has it.
+    /// Returns an unused label for the pending version of a key labelled `label`.
     pub(in crate::token) fn label_beside(&self, access: Access<'_>, label: &[u8]) -> Result<Vec<u8>> {
         if label.is_empty() {
             return Ok(Vec::new());

@@ -1,9 +1,9 @@
-//! How objects change: attributes, suspension, owner and sharers.
+//! Modifies objects: attributes, suspension, ownership and sharing.
 //!
-//! What an owner says of a key holds for all its versions: restrictions by the record that they share
-//! (`restrictions.rs`) and, for older builds, by each version's attributes; owner and sharers by a new version of each
-//! record. Everything else, a label for example, is one
-//! version's. A session may also change one version alone ([`Token::change_one_version`]).
+//! Restrictions, ownership and sharing apply to all versions of a key. Restrictions are stored in a shared record
+//! (`restrictions.rs`) and, for older builds, also in each version's attributes. Ownership and sharing changes rewrite
+//! each version's record. Other attributes, such as the label, belong to one version. A session can also limit its
+//! changes to one version ([`Token::limit_changes_to_one_version`]).
 
 use super::rotation::{self, rewrite};
 use super::sharing::{self, HolderChange};
@@ -42,7 +42,7 @@ pub(super) fn with_values(note: Note, changes: &Template) -> Note {
     })
 }
 
-/// What is recorded about changed attributes. The dates of a key get an entry of their own.
+/// Builds the audit notes for changed attributes. A key's dates get a separate entry.
 fn notes_of(object: &Object, changes: &Template) -> Vec<Note> {
     let is_date = |kind: AttributeType| matches!(kind, CKA_START_DATE | CKA_END_DATE);
     let (dates, rest): (Template, Template) =
@@ -57,7 +57,7 @@ fn notes_of(object: &Object, changes: &Template) -> Vec<Note> {
     notes
 }
 
-/// What a caller wants to change.
+/// A requested change to an object.
 struct Wish<'a> {
     holder_changes: &'a [HolderChange],
     suspended: Option<Value>,
@@ -71,7 +71,7 @@ impl Wish<'_> {
         self.changes.iter().filter(|(kind, _)| is_one(*kind)).cloned().chain(suspended).collect()
     }
 
-    /// Whether something of it holds for all versions of a key.
+    /// Returns whether any part of the request applies to all versions of a key.
     fn is_for_all(&self) -> bool {
         !self.holder_changes.is_empty() || !self.restrictions().is_empty()
     }
@@ -87,7 +87,7 @@ impl Wish<'_> {
     }
 }
 
-/// The users who get or lose a key by these changes.
+/// Returns the users who gain (true) or lose (false) access through these changes.
 fn shares(change: &mut Change<'_>, id: Id, holder_changes: &[HolderChange]) -> Result<Vec<(Id, bool)>> {
     let mut shares = Vec::new();
     for holder_change in holder_changes {
@@ -105,7 +105,7 @@ fn shares(change: &mut Change<'_>, id: Id, holder_changes: &[HolderChange]) -> R
     Ok(shares)
 }
 
-/// Writes the next version of a record. A public object knows its owner itself.
+/// Writes the next revision of a record. A public object stores its owner as an attribute.
 fn write_next(
     change: &mut Change<'_>,
     login: &Arc<Login>,
@@ -125,7 +125,7 @@ fn is_retired_version(object: &Object) -> bool {
     version::is_versioned(object) && version::is_retired(object)
 }
 
-/// An object as its own record has it, without the restrictions record.
+/// Returns the object as stored in its record, without applying the restrictions record.
 fn stored(change: &Change<'_>, login: &Login, found: &Opened) -> Result<Object> {
     let changed = || Error::FunctionFailed.because("the key was changed meanwhile");
     let id = found.header.id;
@@ -138,7 +138,8 @@ fn stored(change: &Change<'_>, login: &Login, found: &Opened) -> Result<Object> 
     Object::decode(&change.open_body(&record, BodyKey::Data(&data_key))?)
 }
 
-/// A retired version's own last day can never be extended, so a date that was set for the whole key must not be stored there.
+/// Keeps the stored end date. A retired version's end date can never be extended, so it must not receive a date that
+/// was set for the whole key.
 fn keep_last_day(stored: &Object, object: &mut Object) {
     match stored.get(CKA_END_DATE) {
         Some(date) => object.set(CKA_END_DATE, date.clone()),
@@ -175,7 +176,7 @@ impl Token {
         self.change(access, handle, &self.holder_changes(&holder_changes)?, changes)
     }
 
-    /// From now on, changes through this session mean the one version of a key that they name.
+    /// Makes this session's later changes apply only to the key version that they name.
     pub fn change_one_version(&self, session: u64) {
         self.index.write().set_single(session);
     }
@@ -197,7 +198,7 @@ impl Token {
                 self.index_for_change().set_session(handle, Arc::new(key.changed(object)));
                 return Ok(());
             };
-            // A rotation may put another version in place meanwhile. Then the caller means that one, too.
+            // Decide this once: if a concurrent rotation activates another version, the change applies to that one too.
             let means_all = match means_all {
                 Some(means_all) => means_all,
                 None if !wish.is_for_all() => false,
@@ -211,7 +212,7 @@ impl Token {
         Err(Error::FunctionFailed)
     }
 
-    /// The object after the change, and what to record, if the caller may do this.
+    /// Checks permissions, and returns the changed object with its audit notes.
     fn changed(
         &self,
         access: Access<'_>,
@@ -236,7 +237,7 @@ impl Token {
         Ok((object, notes))
     }
 
-    /// Writes the change, and what it says of the key's other versions, in one transaction.
+    /// Writes the change to the object, and where it applies to the key's other versions, in one transaction.
     fn write_changes(
         &self,
         access: Access<'_>,
@@ -276,7 +277,7 @@ impl Token {
                 let note = all.iter().fold(note.object(id), |note, other| note.object(Id(*other)));
                 change.audit(access.login, note)?;
             }
-            // An older build may have resumed a key in its own attributes only, so its record is written in any case.
+            // An older build may have resumed the key only in its attributes, so always rewrite a key's record.
             let only_suspends = wish.holder_changes.is_empty() && wish.changes.is_empty();
             if !only_suspends || object != *found.key.object() || version::is_versioned(&object) {
                 let mut object = object;

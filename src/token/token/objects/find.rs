@@ -41,8 +41,8 @@ struct Found {
     own: usize,
 }
 
-/// Where an object comes from, in the order of the results. Anybody can give the caller a key with any label, or
-/// create a public one, so those come after the caller's own.
+/// An object's group in the result order. Anyone can give the caller a key with any label, or create a public one, so
+/// those come after the caller's own.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Origin {
     /// Without a login, all objects are in this group.
@@ -54,7 +54,7 @@ enum Origin {
 /// The length of CKA_STRONGROOM_MADE_AT: RFC 3339 in UTC with microseconds, which sorts as text.
 const TIMESTAMP_LENGTH: usize = 27;
 
-/// What orders an object among others of its kind.
+/// An object's sort key among objects of the same kind.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Rank {
     /// All zeros for a key from before the attribute existed.
@@ -69,7 +69,7 @@ enum Rank {
     Other,
 }
 
-/// A token object that matches, with all that decides its position.
+/// A matching token object, with the fields that determine its position.
 #[derive(Clone)]
 struct Match {
     id: Id,
@@ -125,7 +125,7 @@ impl Token {
         let (mut ids, mut others) =
             store.objects_of(login.user, OWN_DATA_KEY_LENGTH, &sharing::shared_term())?;
         if !others.is_empty() && !self.all_restrictions(&store)?.is_empty() {
-            // The owner may have ended a share on another host. Only the decrypted record tells.
+            // The owner may have revoked a share on another host, which only shows once the record is decrypted.
             let shared = store.ids(Kind::Object, &[login.user], &[sharing::shared_term()])?;
             let mut ended = HashSet::new();
             self.open_all(&store, Some(login), shared, &mut |id, opened| {
@@ -159,7 +159,7 @@ impl Token {
             };
             found.clear();
             let mut missed = Vec::new();
-            // A damaged object is named in the log and left out; the others are served.
+            // A damaged object is logged and skipped, so that the others are still returned.
             let candidates = self.candidates(&store, access, template)?;
             found.try_reserve_exact(candidates.len()).map_err(|_| Error::HostMemory)?;
             self.open_all(&store, access.login, candidates, &mut |id, cached| match cached
@@ -185,8 +185,8 @@ impl Token {
         Ok(found)
     }
 
-    /// Where a search has to look. That is the one record that it names by CKA_UNIQUE_ID, or what the blind index finds
-    /// among public objects, the caller's own, and those that are shared with the caller.
+    /// Returns the ids of the records that could match: the one named by CKA_UNIQUE_ID, or else the blind index's hits
+    /// among public objects, the caller's own, and those shared with the caller.
     pub(in crate::token) fn candidates(
         &self,
         store: &Store,
@@ -206,7 +206,8 @@ impl Token {
         }
         if let (Some(login), false) = (own, terms.is_empty() || self.all_restrictions(store)?.is_empty()) {
             let mut more = store.ids(Kind::Object, &[login.user], &[restrictions::returned_term()])?;
-            // A version that another host replaced, or that came back from a backup, has the key's own names in its record.
+            // A version that another host retired, or that was restored from a backup, is still indexed under the key's
+            // unsuffixed names.
             let (mut before, mut is_of_version) = (template.clone(), false);
             for (_, value) in before.iter_mut().filter(|(kind, _)| version::NAMES.contains(kind)) {
                 if let Some(name) = value.bytes().and_then(version::name_before).map(<[u8]>::to_vec) {
@@ -225,7 +226,7 @@ impl Token {
         Ok(found)
     }
 
-    /// Whether an object is one that the caller searches for.
+    /// Returns whether an object matches the template, including its owner and sharing attributes.
     fn matches(
         &self,
         access: Access<'_>,
@@ -240,8 +241,8 @@ impl Token {
     }
 }
 
-/// Whether an object matches a search. A search by an attribute that the caller may not read finds nothing, so it
-/// reveals nothing.
+/// Returns whether an object matches a template. An attribute that the caller may not read never matches, so a search
+/// cannot leak its value.
 pub(super) fn searchable(access: Access<'_>, key: &Key, found: Option<&Opened>, template: &Template) -> bool {
     let secret = || template.iter().any(|(kind, _)| rules::is_hidden(key.object(), *kind));
     search::matches(key.object(), template)

@@ -1,4 +1,4 @@
-//! Handles: the number that a C program sees for each object, and the opened objects themselves.
+//! The handle table: maps PKCS#11 object handles to records and session objects, and caches decrypted records.
 
 use crate::store::{ReadRecords, RowId, Store};
 use crate::token::objects::profile;
@@ -13,7 +13,8 @@ use strongroom_model::Id;
 use strongroom_model::mechanism::Key;
 use strongroom_model::token::Handle;
 
-/// A hash for small numbers and random bytes. Handles and ids need no better one, and this one takes a nanosecond.
+/// A fast, non-cryptographic hasher (about a nanosecond). It suffices for handles and ids, which are small numbers or
+/// random bytes.
 #[derive(Default)]
 pub struct HandleHasher(u64);
 
@@ -31,7 +32,7 @@ impl Hasher for HandleHasher {
     }
 }
 
-/// So many opened records are kept in memory, about 2 KiB each. Others are opened each time they are used.
+/// Maximum number of decrypted records in the cache, at about 2 KiB each. Other records are decrypted on each use.
 const MOST_OPEN: usize = 1 << 16;
 
 /// A map by handle.
@@ -46,31 +47,32 @@ pub const BUILT_IN: u64 = 0;
 pub struct Cached {
     pub opened: Opened,
     pub row: RowId,
-    /// The holder encrypted the data key, so nobody else can have put the object there. False for a public object.
+    /// Whether the user wrapped the data key themselves, which proves that nobody else planted the object. False for a
+    /// public object.
     pub has_own_data_key: bool,
 }
 
-/// What a handle stands for.
+/// The object that a handle refers to.
 pub enum Place {
-    /// A record of the file, with its opened form while that is known to be current. Most records never have one, so it
-    /// is boxed.
+    /// A record in the token file, with its decrypted form while that is known to be current. The form is boxed because
+    /// most records never have one.
     Token { id: Id, open: Option<Box<Cached>> },
-    /// An object that is only in memory, of this session or [`BUILT_IN`].
+    /// An in-memory object, belonging to `session` or to [`BUILT_IN_SESSION`].
     Session { session: u64, key: Arc<Key> },
 }
 
-/// How a record gets its handle.
+/// How handles are assigned to records.
 enum Naming {
-    /// Handles are counted, in the order in which this process meets the records.
+    /// Sequentially, in the order in which this process first sees the records.
     Counted,
-    /// A handle follows from the record's id and a secret of the token, so it is the same in each process and on each host.
-    /// `None` until the token is open.
+    /// Derived from the record's id and a token secret, so that a handle is the same in every process and on every
+    /// host. `None` until the token is open.
     Lasting(Option<Box<KeyedHmac>>),
 }
 
-/// The bit that only lasting handles of records have. Counted handles are far below.
+/// The bit that marks a stable record handle. Sequential handles stay far below it.
 const OF_RECORD: Handle = 1 << 62;
-/// The bit that only session objects have whose request had a number.
+/// The bit that marks a session object's handle as derived from an idempotency key.
 pub(super) const OF_REQUEST: Handle = 1 << 61;
 
 /// All handles of a token in this process.
@@ -79,30 +81,30 @@ pub struct Index {
     naming: Naming,
     places: HandleMap<Place>,
     by_id: Handles,
-    /// Session and handle of all objects that are only in memory. So a search need not walk all places, and the end of
-    /// a session need not walk the objects of others.
+    /// The session and handle of every in-memory object, so that neither a search nor closing a session has to scan all
+    /// entries.
     in_memory: BTreeSet<(u64, Handle)>,
-    /// Copies in memory of keys in the file: each with the handle of its original, and as it was made.
+    /// In-memory copies of token keys, each with its original's handle and the copy as created.
     copies: HandleMap<(Handle, Arc<Key>)>,
-    /// Sessions whose changes are done when this host has them.
+    /// Sessions whose writes complete once committed on this host, without waiting for the cluster.
     local: BTreeSet<u64>,
-    /// Sessions whose changes mean one version of a key.
+    /// Sessions whose changes apply to only one version of a key.
     single: BTreeSet<u64>,
-    /// The ids of all restrictions in the file, if they were looked up.
+    /// The cached ids of all restrictions records, if they have been loaded.
     pub restricted: Option<Arc<HashSet<Id>>>,
-    /// How many records are kept in their opened form.
+    /// The number of cached decrypted records.
     opened: usize,
-    /// `places` is current up to this entry of the change log, and to this version of the file.
+    /// The change log position up to which `entries` is current. `version` is the file's data version at that point.
     pub seen: u64,
     pub version: Option<i64>,
-    /// The file that the index is of: [`crate::store::Store::number`].
+    /// Identifies the file that this table belongs to: see [`crate::store::Store::number`].
     pub file: Option<u32>,
-    /// The version of the file whose records all have their handles here, as far as this user can see them.
+    /// The file version and user for which all visible records already have handles.
     met: Option<(i64, Id)>,
 }
 
 impl Index {
-    /// An index without the objects that every token has.
+    /// Creates a table without the built-in objects.
     pub fn empty() -> Index {
         Index {
             last: 0,
@@ -122,13 +124,13 @@ impl Index {
         }
     }
 
-    /// An index with the built-in objects, whose handles count from 1.
+    /// Creates a table with the built-in objects, whose handles start at 1.
     pub fn new() -> Index {
         Index::empty().with_profile()
     }
 
-    /// An index with lasting handles. Those of objects in memory begin after `last`, so the handle of an application that
-    /// ended means nothing to the next. The built-in objects have the same handles in every index.
+    /// Creates a table with stable handles. Handles of in-memory objects start after `last`, so that a handle from a
+    /// finished application is invalid in the next one. Built-in objects have the same handles in every table.
     pub fn lasting(last: Handle) -> Index {
         let index = Index::new();
         Index { last: last.max(index.last), naming: Naming::Lasting(None), ..index }
@@ -141,20 +143,20 @@ impl Index {
         self
     }
 
-    /// Lasting handles follow from a secret of this token.
+    /// Derives the key for stable handles from the token's secret.
     pub fn name_by(&mut self, store: &Store) {
         if let Naming::Lasting(key @ None) = &mut self.naming {
             *key = Some(Box::new(KeyedHmac::new(&store.derived_secret(b"object handles"))));
         }
     }
 
-    /// Whether a record may have this handle that this process has not met.
+    /// Returns whether `handle` could belong to a record that this process has not seen yet.
     pub fn may_be_of_record(&self, handle: Handle, user: Id) -> bool {
         let is_lasting = matches!(self.naming, Naming::Lasting(_)) && handle & OF_RECORD != 0;
         is_lasting && (self.version.is_none() || self.met != self.version.map(|version| (version, user)))
     }
 
-    /// Gives all records handles that this user can see in this version of the file.
+    /// Assigns handles to `records`, which must be all that `user` can see in this `version` of the file.
     pub fn meet(&mut self, records: Vec<Id>, version: Option<i64>, user: Id) -> Result<()> {
         self.reserve_for(&records)?;
         for id in records {
@@ -164,7 +166,7 @@ impl Index {
         Ok(())
     }
 
-    /// The last handle that was given.
+    /// Returns the last sequential handle assigned.
     pub fn last(&self) -> Handle {
         self.last
     }
@@ -173,7 +175,7 @@ impl Index {
         self.places.get(&handle)
     }
 
-    /// The opened form of a record, if it is known.
+    /// Returns a record's decrypted form, if it is cached.
     pub fn opened(&self, id: Id) -> Option<&Cached> {
         match self.places.get(self.by_id.get(&id)?)? {
             Place::Token { open, .. } => open.as_deref(),
@@ -181,13 +183,13 @@ impl Index {
         }
     }
 
-    /// Makes room for so many more handles: `HostMemory` when there is none.
+    /// Reserves capacity for `more` handles. Fails with `HostMemory`.
     pub fn reserve(&mut self, more: usize) -> Result<()> {
         let places = self.places.try_reserve(more);
         places.and_then(|()| self.by_id.try_reserve(more)).map_err(|_| Error::HostMemory)
     }
 
-    /// Makes room for the handles of these records. Some of the records may have a handle already.
+    /// Reserves capacity for those of `records` that have no handle yet.
     pub fn reserve_for(&mut self, records: &[Id]) -> Result<()> {
         if self.by_id.is_empty() {
             return self.reserve(records.len());
@@ -200,7 +202,7 @@ impl Index {
         self.last
     }
 
-    /// `wanted`: the handle that the request's number gives it, if it has one.
+    /// Adds a session object. `preferred` is the handle derived from the request's idempotency key, if any.
     pub fn add_session(&mut self, session: u64, key: Arc<Key>, wanted: Option<Handle>) -> Handle {
         let wanted = wanted.map(|wanted| (wanted % OF_REQUEST) | OF_REQUEST);
         let free = wanted.filter(|wanted| !self.places.contains_key(wanted));
@@ -210,7 +212,7 @@ impl Index {
         handle
     }
 
-    /// The handle of a record, made if it has none yet.
+    /// Returns a record's handle, assigning one if necessary.
     pub fn handle(&mut self, id: Id) -> Handle {
         if let Some(handle) = self.by_id.get(&id) {
             return *handle;
@@ -238,7 +240,7 @@ impl Index {
         Ok(())
     }
 
-    /// Keeps a record that was opened to be used. If there are too many, half of the others make room.
+    /// Caches a record that was decrypted for use. If the cache is full, evicts half of it first.
     pub fn keep(&mut self, id: Id, opened: Cached) {
         if self.opened >= MOST_OPEN {
             let mut stays = false;
@@ -251,8 +253,8 @@ impl Index {
         self.set_open(handle, Some(opened));
     }
 
-    /// Keeps a record that a search opened, if there is room. A search of more records than that would push out each
-    /// before it comes again.
+    /// Caches a record that a search decrypted, unless the cache is full. Otherwise a large search would evict each
+    /// record before it was used again.
     pub fn keep_found(&mut self, id: Id, opened: Cached) {
         if self.opened < MOST_OPEN {
             self.keep(id, opened);
@@ -266,7 +268,7 @@ impl Index {
         }
     }
 
-    /// Forgets the opened records for which `goes` answers true.
+    /// Evicts the cached records for which `should_evict` returns true.
     fn forget_if(&mut self, mut goes: impl FnMut(&Opened) -> bool) {
         for place in self.places.values_mut() {
             if let Place::Token { open, .. } = place
@@ -285,7 +287,7 @@ impl Index {
         self.restrict_copy(handle, new);
     }
 
-    /// Replaces a copy by what may be used of it now.
+    /// Replaces a session copy with a restricted form, without changing the record of how it was created.
     pub fn restrict_copy(&mut self, handle: Handle, new: Arc<Key>) {
         if let Some(Place::Session { key, .. }) = self.places.get_mut(&handle) {
             *key = new;
@@ -306,7 +308,7 @@ impl Index {
         }
     }
 
-    /// Remembers that an object in memory is a copy of a key in the file, or of another such copy.
+    /// Records that an in-memory object is a copy of a token key, directly or through another copy.
     pub fn link(&mut self, original: Handle, copy: Handle) {
         let original = self.original(original).map_or(original, |(original, _)| original);
         if let (Some(Place::Token { .. }), Some(Place::Session { key, .. })) =
@@ -317,7 +319,7 @@ impl Index {
         }
     }
 
-    /// The key in the file of which an object in memory is a copy, and the copy as it was made.
+    /// For an in-memory copy, returns the handle of the original token key, and the copy as created.
     pub fn original(&self, copy: Handle) -> Option<(Handle, Arc<Key>)> {
         self.copies.get(&copy).cloned()
     }
@@ -335,7 +337,7 @@ impl Index {
         })
     }
 
-    /// Whether anything is known of a session: its objects, or how its changes are meant.
+    /// Returns whether a session has any objects or settings in this table.
     pub fn has_session(&self, session: u64) -> bool {
         self.in_memory.range(Self::objects_of(session)).next().is_some()
             || self.is_local(session)
@@ -362,7 +364,7 @@ impl Index {
         (session, 0)..=(session, Handle::MAX)
     }
 
-    /// Drops the objects of a session that ends.
+    /// Drops the objects and settings of a closed session.
     pub fn drop_session(&mut self, session: u64) {
         self.local.remove(&session);
         self.single.remove(&session);
@@ -373,7 +375,7 @@ impl Index {
         self.give_back();
     }
 
-    /// Frees memory after objects are gone: a map does not become smaller by itself.
+    /// Releases memory after objects were removed, since a map never shrinks by itself.
     fn give_back(&mut self) {
         let places = &self.places;
         self.copies.retain(|copy, _| places.contains_key(copy));
@@ -382,7 +384,7 @@ impl Index {
         }
     }
 
-    /// Drops the session objects for which `gone` answers true, of all sessions.
+    /// Drops the session objects, in any session, for which `should_drop` returns true.
     pub fn drop_sessions(&mut self, gone: impl Fn(&Key) -> bool) {
         let places = &mut self.places;
         self.in_memory.retain(|(session, handle)| match places.get(handle) {
@@ -395,25 +397,25 @@ impl Index {
         self.give_back();
     }
 
-    /// Forgets the opened form of one record.
+    /// Evicts one record from the cache.
     pub fn forget(&mut self, id: Id) {
         if let Some(handle) = self.by_id.get(&id) {
             self.set_open(*handle, None);
         }
     }
 
-    /// Forgets opened records: all, or the private ones.
+    /// Evicts all cached records, or only the private ones.
     pub fn forget_opened(&mut self, private_only: bool) {
         self.forget_if(|opened| !private_only || opened.holder != Id::NONE);
     }
 
-    /// Restrictions changed: keys may have others now than when they were opened.
+    /// Clears the cache after restrictions changed, since cached keys may have outdated ones.
     pub fn forget_restrictions(&mut self) {
         self.restricted = None;
         self.forget_opened(false);
     }
 
-    /// The token was initialised anew, so none of its former records exists.
+    /// Removes all records, after the token was reinitialised.
     pub fn forget_token(&mut self) {
         self.places.retain(|_, place| matches!(place, Place::Session { .. }));
         self.opened = 0;
@@ -433,7 +435,7 @@ mod tests {
     use super::*;
     use crate::store::{Header, Kind};
 
-    /// Searches all records again and again, and returns how many were not there the last time.
+    /// Scans all records three times, and returns the number of cache misses in the last scan.
     fn missed(index: &mut Index, records: u128) -> usize {
         let key = Arc::new(Key::new(profile::objects().next().unwrap()));
         let mut missed = 0;
@@ -465,7 +467,7 @@ mod tests {
         let most = MOST_OPEN as u128;
         assert_eq!(missed(&mut index, most), 0);
         assert_eq!(missed(&mut index, most + 1000), 1000);
-        // What is used itself finds room, and the count stays right.
+        // A record that is actually used is still cached, and the count stays correct.
         let some = index.opened(Id(5_u128.to_le_bytes())).cloned().unwrap();
         index.keep(Id((most + 5).to_le_bytes()), some);
         assert!(index.opened(Id((most + 5).to_le_bytes())).is_some());

@@ -1,5 +1,5 @@
-//! The one gate for the use of a key. [`Token::key_for_use`] gives a key that passed every check, and the other rooms
-//! cannot look up a key without them. To add a check: a line in [`Token::may_use`].
+//! Enforces the checks on every use of a key. [`Token::key_for_use`] returns a key that has passed them all, and other
+//! layers cannot obtain a usable key in any other way. Add new checks to [`Token::check_key_use`].
 
 use crate::audit::Note;
 use crate::token::policy::{self, Operation, attacks};
@@ -16,14 +16,16 @@ use strongroom_model::object::validity::{Day, Outside};
 use strongroom_model::object::version;
 use strongroom_model::token::Handle;
 
-/// What somebody wants to do with a key.
+/// A requested use of a key.
 #[derive(Clone, Copy)]
 pub struct KeyUse<'a> {
     pub mechanism: &'static Mechanism,
     pub params: &'a Params,
-    /// The CKA_ flag that the key needs. 0 for its public half, which asks for no flag and no date.
+    /// The CKA_ usage flag that the key must have. 0 means that only its public part is used, which needs no flag and
+    /// ignores the dates.
     pub usage: u64,
-    /// The token makes the nonce of a wrapped key. One from the caller needs a switch.
+    /// Whether the token generates the nonce when wrapping. A caller-supplied nonce must be enabled in the
+    /// configuration.
     pub makes_nonce: bool,
 }
 
@@ -37,7 +39,7 @@ impl<'a> KeyUse<'a> {
         Service { mechanism: self.mechanism, usage: self.usage, params: self.params, key, makes: None }
     }
 
-    /// The CKF_ flag for which the mechanism may need a switch.
+    /// Returns the CKF_ flag under which the configuration may disable this use of the mechanism.
     fn flag(&self) -> u64 {
         match self.usage {
             CKA_WRAP if !self.makes_nonce => CKF_WRAP,
@@ -46,7 +48,7 @@ impl<'a> KeyUse<'a> {
         }
     }
 
-    /// The name in the audit log.
+    /// Returns the name of this use in the audit log.
     fn name(&self) -> &'static str {
         match self.usage {
             CKA_ENCRYPT => "encrypt",
@@ -64,8 +66,8 @@ impl<'a> KeyUse<'a> {
     }
 }
 
-/// A key that passed every check for one use. It shows its attributes at once. The key to work with comes from
-/// [`UsableKey::record`], so that no use is missing in the audit log.
+/// A key that has passed every check for one use. Its attributes are available directly, but the key for the operation
+/// comes from [`UsableKey::record_use`], so that no use escapes the audit log.
 pub struct UsableKey<'a> {
     key: Arc<Key>,
     token: &'a Token,
@@ -75,7 +77,7 @@ pub struct UsableKey<'a> {
 }
 
 impl UsableKey<'_> {
-    /// Records the use if the key asks for it (CKA_STRONGROOM_AUDIT_USE), and gives the key.
+    /// Audits the use if the key has CKA_STRONGROOM_AUDIT_USE, and returns the key.
     pub fn record(&self) -> Result<&Arc<Key>> {
         if self.key.audits_use() {
             self.token.record_note(self.note())?;
@@ -83,15 +85,15 @@ impl UsableKey<'_> {
         Ok(&self.key)
     }
 
-    /// The note of this use with its actor, for a caller that completes it and records it by [`Token::record_note`].
+    /// Returns the audit note for this use, for a caller that adds details and records it with [`Token::record_note`].
     #[cold]
     pub fn note(&self) -> Note {
         let (purpose, mechanism) = self.names;
         self.token.use_note(self.access, &self.key).detail("purpose", purpose).detail("mechanism", mechanism)
     }
 
-    /// The key, for work whose result nobody gets before the use is recorded. A length query, which is no use, does the
-    /// same work.
+    /// Returns the key without auditing. The caller must record the use before releasing any result. A length query,
+    /// which does not count as a use, also calls this.
     pub fn unrecorded(&self) -> &Arc<Key> {
         &self.key
     }
@@ -139,8 +141,8 @@ fn explained(error: Error, key: &Key, wanted: &KeyUse<'_>) -> Error {
 }
 
 impl Token {
-    /// Whether a key that was looked up before may be used like this: the mechanism is on, and the key's type, flags,
-    /// dates and size allow it. A token that serves only approved services asks for that, too.
+    /// Checks a use of a key that was already looked up: the mechanism is enabled, and the key's type, flags, dates and
+    /// size allow it. In approved-only mode, the use must also be an approved service.
     pub fn may_use(&self, key: &Key, wanted: &KeyUse<'_>) -> Result<()> {
         let (allowed, mechanism) = (self.allowed(), wanted.mechanism);
         mechanism.check_on(allowed, wanted.flag())?;
@@ -161,20 +163,20 @@ impl Token {
         Ok(())
     }
 
-    /// The key for a use, if the caller may use it so now. `KeyHandleInvalid`, `UserNotLoggedIn` after the login ended,
-    /// errors of the policy, and those of [`Token::may_use`].
+    /// Looks up a key and checks that the caller may use it as requested. Fails with `KeyHandleInvalid`, with
+    /// `UserNotLoggedIn` if the login has ended, with policy errors, or as [`Token::check_key_use`] does.
     pub fn key_for_use<'a>(
         &'a self,
         access: Access<'a>,
         handle: Handle,
         wanted: &KeyUse<'_>,
     ) -> Result<UsableKey<'a>> {
-        // Whoever asks for a mechanism that is off need not know whether there is such a key.
+        // Check the mechanism first, so that a disabled one fails the same way whether or not the key exists.
         wanted.mechanism.check_on(self.allowed(), wanted.flag())?;
         self.key_again(access, self.key(access, handle)?, wanted)
     }
 
-    /// [`Token::key_for_use`] for a key that a session still has.
+    /// Like [`Token::key_for_use`], for a key that the session has cached.
     pub fn key_again<'a>(
         &'a self,
         access: Access<'a>,
@@ -196,8 +198,8 @@ impl Token {
         Ok(UsableKey { key, token: self, access, names: ("digest", "C_DigestKey") })
     }
 
-    /// A key that may leave the token under `wrapping`. `between` is the strength in bits of a key in between, if there
-    /// is one.
+    /// Returns a key that may be exported under `wrapping`. `intermediate_bits` is the strength of the intermediate
+    /// key, if the mechanism uses one.
     pub fn key_to_wrap(
         &self,
         access: Access<'_>,

@@ -1,4 +1,4 @@
-//! Many objects at once, for lists and searches: their records are read together, and each user's name once.
+//! Bulk reads for listings and searches. Records are loaded in batches, and each user name is looked up only once.
 
 use crate::store::{BodyKey, Kind, ReadRecords, RecordRow, Store, unless_altered};
 use crate::token::objects::find::searchable;
@@ -19,13 +19,13 @@ use strongroom_model::mechanism::Key;
 use strongroom_model::object::{AttributeType, Object, Template, Value};
 use strongroom_model::token::{Answers, Page};
 
-/// Fewer records than this are opened one by one, from memory if they are there.
+/// Below this many uncached records, each is loaded individually instead of in a batch.
 const MANY: usize = 32;
 
 impl Token {
-    /// Attributes of the objects in the file that match and that the caller may see, in no order: of at most `most`
-    /// objects whose ids come after `after`. None of them stays in memory, however many there are. A damaged object is
-    /// named in the log and left out.
+    /// Returns one page of attributes of the matching token objects that the caller may see, in no particular order.
+    /// The page covers at most `limit` objects whose ids are greater than `after`. Nothing is cached. A damaged object
+    /// is logged and skipped.
     pub fn list(
         &self,
         access: Access<'_>,
@@ -52,7 +52,8 @@ impl Token {
             ids.truncate(most);
             (page.looked, page.last) = (ids.len(), ids.last().copied().unwrap_or_default());
             self.list_once(&store, access, (&plain, &holder_changes), kinds, (ids, &mut page.rows))?;
-            // A rotation that moves a label meanwhile must not leave a search by this label empty.
+            // Retry if the file changed, so that a concurrent rotation that moves a label cannot make a search for it
+            // come up empty.
             if template.is_empty() || version == store.data_version()? {
                 break;
             }
@@ -77,8 +78,8 @@ impl Token {
             names.borrow_mut().insert(id, name.clone());
             Ok(name)
         };
-        // An officer's trust in a key lies beside its record and takes two hashes to find, so it is only read for those
-        // who ask.
+        // An officer's trust in a key is stored outside its record and costs two hashes to look up, so read it only on
+        // request.
         let trust = kinds.contains(&CKA_TRUSTED) || template.iter().any(|(kind, _)| *kind == CKA_TRUSTED);
         store.load_many(Kind::Object, ids, &mut |_, row| {
             let Some((row, _)) = unless_altered(row)? else { return Ok(()) };
@@ -97,8 +98,8 @@ impl Token {
         })
     }
 
-    /// Opens records for the caller and passes each one to `take`: `None` when it is gone or damaged, or when the
-    /// caller may not see it.
+    /// Decrypts records for the caller and passes each to `on_record`, with `None` if it is gone, damaged or not
+    /// visible to the caller.
     pub(super) fn open_all(
         &self,
         store: &Store,
@@ -109,7 +110,7 @@ impl Token {
         let before = (self.index.read().version, self.generation());
         let mut unknown = Vec::new();
         for id in ids {
-            // The lock is not held during `take`, which may need it.
+            // Release the lock before calling `on_record`, which may need it.
             let known = self.index.read().opened(id).cloned();
             match known.filter(|known| known.opened.seen_by(login)) {
                 Some(known) => take(id, Some(&known))?,
@@ -135,7 +136,7 @@ impl Token {
             let cached = Cached { opened, row, has_own_data_key };
             take(id, Some(&cached))?;
             let mut index = self.index.write();
-            // As in `open_cached`: this form may be outdated by now.
+            // As in `open_cached`, do not cache a result that may be stale.
             if (index.version, self.generation()) == before {
                 index.keep_found(id, cached);
             }
@@ -143,8 +144,8 @@ impl Token {
         })
     }
 
-    /// As `open_record`, for a record that was read with its keys and terms. `trust`: whether CKA_TRUSTED has to be
-    /// right.
+    /// Like `open_record`, for a record already loaded with its keys and terms. CKA_TRUSTED is only accurate if
+    /// `load_trust` is set.
     fn open_row(
         &self,
         store: &Store,

@@ -1,4 +1,5 @@
-//! Objects: how they are made, changed, copied and destroyed.
+//! The object lifecycle: creating, reading, copying and destroying objects. Submodules handle search, modification,
+//! sharing and rotation.
 
 mod cache;
 pub mod certified_rotation;
@@ -35,15 +36,15 @@ use strongroom_model::object::attribute::{
 use strongroom_model::object::{Object, Template, Value, template};
 use strongroom_model::token::Handle;
 
-/// The attributes in a template, as the audit log names them.
+/// Formats the attribute names in a template for the audit log.
 fn names(template: &Template) -> String {
     let name = |kind| attribute::name(kind).map_or_else(|| format!("{kind:#x}"), str::to_owned);
     template.iter().map(|(kind, _)| name(*kind)).collect::<Vec<_>>().join(" ")
 }
 
 impl Token {
-    /// Stores complete objects, all or none, and answers their handles. They get their CKA_UNIQUE_ID here. `note` says
-    /// how they were made. It is called only for objects that are stored in the file, and recorded for them.
+    /// Atomically stores complete objects, assigns their CKA_UNIQUE_IDs, and returns their handles. `note` builds the
+    /// audit note that describes how they were created; it is called only if there are token objects.
     pub fn insert_all(
         &self,
         access: Access<'_>,
@@ -76,10 +77,11 @@ impl Token {
                 let stored = named.iter().filter(|(_, object, _)| object.is_token());
                 let (records, ids) = (stored.clone().count(), stored.clone().map(|(id, ..)| *id));
                 let is_carried_out = Self::is_carried_out(change, ids)?;
-                // A repeated request generated other key material, which is discarded. The first entry has the right hash.
+                // A retried request generated different key material, which is discarded. The first attempt's entry has
+                // the correct hash.
                 let new = stored.clone().filter(|_| !is_carried_out).map(|(_, object, _)| object);
                 let note = note().public_keys(new);
-                // Also for a request that is repeated: what it made before is on the disk then.
+                // Audit a retried request too: this write ensures that what the first attempt created is on disk.
                 change.audit(access.login, stored.fold(note, |note, (id, ..)| note.object(id)))?;
                 if is_carried_out {
                     return match records == named.len() {
@@ -114,7 +116,7 @@ impl Token {
         Ok(handles)
     }
 
-    /// [`Token::insert_all`] for one object of a session. Quick, because programs make one for each message.
+    /// A fast path of [`Token::insert_all`] for one session object. Some programs create one per message.
     pub fn insert_in_memory(&self, access: Access<'_>, mut object: Object) -> Result<Handle> {
         attacks::may_exist(self.allowed(), &object)?;
         self.name_new(access, &mut object)?;
@@ -124,7 +126,8 @@ impl Token {
         Ok(index.add_session(access.session, key, numbered::next_handle()))
     }
 
-    /// Whether a request with a number already made these records: then its answer was lost.
+    /// Returns whether an earlier attempt with the same idempotency key already created these records, and its response
+    /// was lost.
     fn is_carried_out(change: &Change<'_>, mut records: impl Iterator<Item = Id>) -> Result<bool> {
         match records.next().filter(|_| numbered::is_under_way()) {
             Some(first) => Ok(change.whole(first)?.is_some()),
@@ -132,7 +135,8 @@ impl Token {
         }
     }
 
-    /// Gives a new object its CKA_UNIQUE_ID, if the caller may make it. Also returns whom it is shared with.
+    /// Checks that the caller may create the object, and assigns its CKA_UNIQUE_ID. Also returns the sharing that it
+    /// requests.
     fn name_new(&self, access: Access<'_>, object: &mut Object) -> Result<(Id, Vec<HolderChange>)> {
         policy::may_make(access, object)?;
         let holder_changes = self.custody_of_new(access, object)?;
@@ -147,8 +151,8 @@ impl Token {
         Ok((id, holder_changes))
     }
 
-    /// Takes owner and sharing out of a new object's attributes, and answers the changes that they ask for. A public
-    /// object remembers its maker.
+    /// Removes the owner and sharing attributes from a new object, and returns the sharing that they request. A public
+    /// token object records its creator as its owner.
     fn custody_of_new(&self, access: Access<'_>, object: &mut Object) -> Result<Vec<HolderChange>> {
         object.take(CKA_STRONGROOM_OWNER);
         let shared =
@@ -164,7 +168,7 @@ impl Token {
         self.holder_changes(&vec![(CKA_STRONGROOM_SHARED_WITH, names)])
     }
 
-    /// One answer for each attribute, in the order of `kinds`.
+    /// Returns one result per attribute, in the order of `kinds`.
     pub fn attributes(
         &self,
         access: Access<'_>,
@@ -199,7 +203,7 @@ impl Token {
         self.destroy_all(access, &[handle])
     }
 
-    /// Destroys objects, all or none.
+    /// Destroys several objects atomically.
     pub fn destroy_all(&self, access: Access<'_>, handles: &[Handle]) -> Result<()> {
         for _ in 0..TRIES {
             let mut records = Vec::new();
@@ -222,8 +226,8 @@ impl Token {
         Err(Error::FunctionFailed)
     }
 
-    /// `FunctionFailed` when another process changed an object first: it may belong to another user by now, or be
-    /// protected.
+    /// Destroys the records with these headers. Fails with `FunctionFailed` if another process changed one first, since
+    /// it may now have another owner or be protected.
     pub(in crate::token) fn destroy_records(&self, access: Access<'_>, seen: &[Header]) -> Result<()> {
         let login = access.login.ok_or(Error::UserNotLoggedIn)?;
         self.write(&*self.store()?, Durable::ForSession(access.session), |change| {
@@ -240,7 +244,7 @@ impl Token {
         })
     }
 
-    /// Whether the caller made an object, and nobody else can have put it there.
+    /// Returns whether the caller created the object, so that nobody else can have planted it.
     pub fn is_own(&self, access: Access<'_>, handle: Handle) -> Result<bool> {
         let login = access.login.ok_or(Error::UserNotLoggedIn)?;
         let Some(found) = self.resolve(access, handle)?.0 else { return Ok(true) };
@@ -250,25 +254,24 @@ impl Token {
 
     /// Drops the session objects of a closed session.
     pub fn close_session(&self, session: u64) {
-        // Most sessions have none. Then the keys that others looked up stay valid.
+        // Most sessions have no objects. Skipping the write lock keeps other sessions' cached keys valid.
         if self.index.read().has_session(session) {
             self.index_for_change().drop_session(session);
         }
     }
 
-    /// Someone logged in, which changes who may use what: keys are looked up again.
+    /// Invalidates cached key lookups after a login, which changes who may use what.
     pub fn log_in_changed(&self) {
         drop(self.index_for_change());
     }
 
-    /// Ends a login that came too late, although its password was right. The audit log records its end.
+    /// Ends a login whose password was correct, but that completed too late to be used. The logout is audited.
     pub fn end_unused(&self, login: &Login) {
         login.end();
         self.record_logout(login);
     }
 
-    /// Forgets the keys of private objects in this process, and drops private session objects. `login` is the login
-    /// that ends.
+    /// Ends `login`: evicts decrypted private objects from this process's cache, and drops private session objects.
     pub fn log_out(&self, login: Option<Arc<Login>>) {
         if let Some(login) = login {
             self.record_logout(&login);

@@ -1,5 +1,6 @@
-//! Requests that have a number. A program whose service ended before it answered asks the next one with the same number.
-//! What a request makes is named after the number, so it is found again, and never made twice.
+//! Idempotent object creation. If the service stops before responding, the client retries with the same idempotency
+//! key. The ids and handles of new objects are derived from that key, so the retry finds them instead of creating
+//! duplicates.
 
 use crate::store::{Change, Kind};
 use crate::token::objects::handles::OF_REQUEST;
@@ -11,16 +12,17 @@ use strongroom_model::Id;
 use strongroom_model::object::Object;
 use strongroom_model::token::Handle;
 
-/// How many bytes of a record's id follow from the request on a single host. The others are random.
+/// On a single host, the number of leading id bytes derived from the request. The rest are random.
 const ID_PREFIX: usize = 10;
 
 thread_local! {
-    /// The number of the request that this thread carries out, and how many objects that made.
+    /// The idempotency key of this thread's current request, and the number of objects that it has created.
     static REQUEST: Cell<Option<(Number, u32)>> = const { Cell::new(None) };
     static WAS_SENT_ELSEWHERE: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Carries out a request, which may have a number. Also returns the handles that its new objects have if they are session objects.
+/// Runs `f` in the context of a request, which may have an idempotency key. Also returns the handles that its new
+/// objects have if they are session objects.
 pub fn carry_out<T>(request: &Request<'_>, work: impl FnOnce() -> T) -> (T, Vec<Handle>) {
     REQUEST.set(request.number.map(|number| (number, 0)));
     WAS_SENT_ELSEWHERE.set(request.was_sent_elsewhere);
@@ -32,40 +34,40 @@ pub fn carry_out<T>(request: &Request<'_>, work: impl FnOnce() -> T) -> (T, Vec<
     (done, made.collect())
 }
 
-/// Whether this thread carries out a request with a number.
+/// Returns whether this thread's current request has an idempotency key.
 pub fn is_under_way() -> bool {
     REQUEST.get().is_some()
 }
 
-/// Whether another host got this request and did not answer. That host may have made the objects, and send them much later. Two
-/// hosts would make different keys under one name.
+/// Returns whether this request was first sent to another host, which did not respond. That host may have created the
+/// objects and replicate them much later, so creating them here could yield two different keys with one id.
 pub fn was_sent_elsewhere() -> bool {
     is_under_way() && WAS_SENT_ELSEWHERE.get()
 }
 
-/// The request's number, and which of its objects comes next.
+/// Returns the idempotency key, and the index of the request's next object.
 fn next() -> Option<(Number, u32)> {
     let (number, made) = REQUEST.get()?;
     REQUEST.set(Some((number, made + 1)));
     Some((number, made))
 }
 
-/// The id of the next record that the request makes for this user.
+/// Derives the id of the next record that the request creates for `user`.
 pub fn next_id(user: Id) -> Option<Id> {
     let (number, place) = next()?;
     let name = [&b"strongroom request"[..], &user.0, &number, &place.to_be_bytes()].concat();
     let mut id = [0; 16];
     id.copy_from_slice(&Hash::Sha256.digest(&name)[..16]);
-    // Records that are made one after the other lie side by side: see `Id::of_next`.
+    // Keep consecutively created records adjacent in the file: see `Id::of_next`.
     id[..2].copy_from_slice(&number[..2]);
     Some(Id(id))
 }
 
-/// Settles the ids from [`next_id`] of a request's new objects, in the transaction that stores them.
+/// Finalises the ids from [`next_id`] of a request's new objects, in the transaction that stores them.
 ///
-/// A cluster remembers destroyed records, so a repeated number creates nothing there, and each host needs the exact id to
-/// wait for. A single host remembers nothing, and would give a destroyed key's CKA_UNIQUE_ID and handle to another key. So
-/// there the end of each id is random, and a retry finds its records by the beginning.
+/// A cluster keeps tombstones, so a reused idempotency key creates nothing there, and each host needs the exact id to
+/// wait for. A single host keeps none, and would reuse a destroyed key's CKA_UNIQUE_ID and handle for another key.
+/// There the end of each id is therefore random, and a retry finds its records by prefix.
 pub fn settle_ids<T>(change: &Change<'_>, objects: &mut [(Id, Object, T)]) -> Result<()> {
     if !is_under_way() || change.member_id().is_some() {
         return Ok(());
@@ -82,7 +84,7 @@ pub fn settle_ids<T>(change: &Change<'_>, objects: &mut [(Id, Object, T)]) -> Re
     Ok(())
 }
 
-/// The handle of the next session object that the request makes.
+/// Derives the handle of the next session object that the request creates.
 pub fn next_handle() -> Option<Handle> {
     next().map(|(number, place)| handle(number, place))
 }

@@ -1,5 +1,5 @@
-//! The objects that say what this token conforms to: CKO_PROFILE (PKCS#11 Profiles 3.1), and in the `fips` build one
-//! CKO_VALIDATION that names the module.
+//! The built-in objects that advertise conformance: a CKO_PROFILE object per supported profile (PKCS#11 Profiles 3.1)
+//! and, in the `fips` build, a CKO_VALIDATION object that names the cryptographic module.
 
 use crate::store::{Kind, ReadRecords, Store};
 use crate::token::Token;
@@ -18,7 +18,7 @@ const PROFILES: &[(CK_PROFILE_ID, &str)] = &[
 /// CKA_VALIDATION_FLAG of [`validation`]. C_GetSessionValidationFlags returns it after an approved service.
 pub const VALIDATION_FLAG: u64 = 1;
 
-/// An object of the token itself, which nobody can change.
+/// Creates a read-only built-in object.
 fn own(class: u64, id: String, label: &str, more: Template) -> Object {
     let no = [CKA_PRIVATE, CKA_MODIFIABLE, CKA_COPYABLE, CKA_DESTROYABLE];
     let mut attributes = vec![
@@ -32,19 +32,20 @@ fn own(class: u64, id: String, label: &str, more: Template) -> Object {
     Object::new(attributes)
 }
 
-/// Whether an object is the profile that the token does not always claim: [`Token::shows_keys_of_certificates`].
+/// Returns whether `object` is the public certificates profile, which is advertised only if
+/// [`Token::meets_public_certificates_profile`].
 pub fn is_public_certificates(object: &Object) -> bool {
     object.number(CKA_PROFILE_ID) == Some(CKP_PUBLIC_CERTIFICATES_TOKEN)
 }
 
 impl Token {
-    /// Whether the token keeps the promise of CKP_PUBLIC_CERTIFICATES_TOKEN: for each public certificate, a program
-    /// that is not logged in can find out by the CKA_ID whether there is a key. NSS relies on that, and does not look
-    /// again after the login. A private key without a public half in the token, as Java makes them, breaks the promise.
+    /// Returns whether the token conforms to CKP_PUBLIC_CERTIFICATES_TOKEN: for each public certificate, a program can
+    /// tell from the CKA_ID, without logging in, whether its key exists. NSS relies on this, and does not search again
+    /// after login. A private key with no public key object, as Java creates them, violates it.
     pub fn shows_keys_of_certificates(&self) -> Result<bool> {
         let store = self.looked()?;
         let certificates = self.ids_of_certificates(&store)?;
-        // Each search that matches the profile asks, and a token may have thousands of users.
+        // This runs for every search that matches the profile, and a token may have thousands of users.
         let owners = if certificates.is_empty() { Vec::new() } else { owners(&store)? };
         for id in certificates {
             let seen = !halves(&store, &[Id::NONE], CKO_PUBLIC_KEY, Some(&id))?.is_empty()
@@ -56,7 +57,7 @@ impl Token {
         Ok(true)
     }
 
-    /// The private keys, of all users, that have no public certificate with their CKA_ID beside them.
+    /// Returns the private keys of all users that have no public certificate with the same CKA_ID.
     pub fn keys_without_certificate(&self) -> Result<Vec<Id>> {
         let store = self.looked()?;
         let owners = owners(&store)?;
@@ -73,7 +74,7 @@ impl Token {
         let mut ids = Vec::new();
         for certificate in halves(store, &[Id::NONE], CKO_CERTIFICATE, None)? {
             let opened = match self.open_record(store, None, certificate) {
-                // A damaged one is named in the log, and shown to nobody.
+                // A damaged certificate is logged, and is not visible to any caller.
                 Err(Error::DeviceError) => None,
                 other => other?,
             };
@@ -84,20 +85,20 @@ impl Token {
     }
 }
 
-/// All possible owners of objects: nobody, and each user.
+/// Returns every possible object owner: `Id::NONE` for public objects, and each user.
 fn owners(store: &Store) -> Result<Vec<Id>> {
     let users = store.list(Kind::User)?;
     Ok([Id::NONE].into_iter().chain(users.iter().map(|header| header.id)).collect())
 }
 
-/// The objects of a class, found by the index, which needs no login. With `id`, only those with this CKA_ID.
+/// Finds the objects of a class in the blind index, which needs no login. `id` optionally filters by CKA_ID.
 fn halves(store: &Store, owners: &[Id], class: u64, id: Option<&Value>) -> Result<Vec<Id>> {
     let mut template = vec![(CKA_CLASS, Value::Ulong(class))];
     template.extend(id.map(|id| (CKA_ID, id.clone())));
     store.ids(Kind::Object, owners, &search::query(&template))
 }
 
-/// One object for each profile, and one about validation if there is any.
+/// Returns the built-in objects: one per profile, and the validation object if there is one.
 pub fn objects() -> impl Iterator<Item = Object> {
     let profiles = PROFILES.iter().map(|(profile, label)| {
         own(CKO_PROFILE, format!("profile-{profile}"), label, vec![(CKA_PROFILE_ID, Value::Ulong(*profile))])
@@ -105,7 +106,7 @@ pub fn objects() -> impl Iterator<Item = Object> {
     profiles.chain(validation())
 }
 
-/// Gives the flag its meaning and claims no more: it names no authority and no certificate.
+/// Returns the validation object of a FIPS build. It only defines the flag, and names no authority or certificate.
 fn validation() -> Option<Object> {
     let version = strongroom_crypto::fips_module_version()?;
     let text = |text: &str| Value::Bytes(text.as_bytes().to_vec());

@@ -1,14 +1,15 @@
-//! The record of a key's restrictions: what its owner said of it, for all versions, on all hosts.
+//! Stores the restrictions that an owner places on a key, in a mergeable record that applies to all its versions on all
+//! hosts.
 //!
-//! The key itself is encrypted for its holders, so no host can join two versions of it: one stays, and the other gives
-//! way with all that was said in it. Therefore each key that an owner ever restricted has a second record
-//! (`object/restrictions.rs`), which every host opens and joins. The key is seen as this record says. The record stays
-//! when the key is destroyed, so a key that comes back from a backup is as restricted as before.
+//! A key's own record is encrypted for its grantees, so hosts cannot merge concurrent changes to it: one change wins
+//! the conflict and the other is discarded, along with any restriction in it. Each key that was ever restricted
+//! therefore has a second record (`object/restrictions.rs`), which every host can decrypt and merge, and which is
+//! applied whenever the key is read. It outlives the key, so a key restored from a backup is as restricted as before.
 //!
-//! Its body is the id of the key's first version, and then [`Restrictions::encode`].
+//! The record's body is the id of the key's first version, followed by [`Restrictions::encode`].
 //!
-//! Older builds carry these records along, and go by the key's own attributes. A stricter attribute that such a build wrote
-//! wins over the record: see [`reconciled_term`].
+//! Older builds replicate these records, but enforce only the key's attributes. A stricter attribute written by such a
+//! build overrides the record: see [`reconciled_term`].
 
 use crate::store::{BodyKey, Change, Header, Kind, ReadRecords, Record, RecordRow, Store, Term};
 use crate::token::records::host;
@@ -23,16 +24,17 @@ use strongroom_model::object::attribute::CKA_STRONGROOM_RETIRED;
 use strongroom_model::object::restrictions::{Restrictions, Speaker, has_liftable};
 use strongroom_model::object::{Object, version};
 
-/// The owner of these records: nobody, so no search finds them.
+/// The placeholder owner of restrictions records. It matches no user, so searches never return them.
 const NOBODY: Id = Id([0xff; 16]);
 
-/// The derivation string for the key of their bodies. It follows from the root secret, so they belong to no epoch.
+/// The derivation label for the key that encrypts these records. The key is derived from the root secret, so it is
+/// independent of epochs.
 const KEY: &[u8] = b"restrictions";
 
-/// Bytes of a key's id that are in the id of its restrictions.
+/// The number of leading bytes that a restrictions record's id shares with its key's id.
 const SAME: usize = 12;
 
-/// The last bytes of an id that begins with these. A key's own id has them by chance once in four billion.
+/// Computes the id suffix that identifies a restrictions record. An ordinary id has it by chance once in four billion.
 fn mark(start: [u8; SAME]) -> [u8; 4] {
     let words = start.as_chunks::<4>().0.iter().map(|word| u32::from_le_bytes(*word));
     words
@@ -40,7 +42,7 @@ fn mark(start: [u8; SAME]) -> [u8; 4] {
         .to_le_bytes()
 }
 
-/// The id of the restrictions of a key. `series`: the id of its first version.
+/// Returns the id of a key's restrictions record. `series` is the id of the key's first version.
 fn place(series: Id) -> Id {
     let mut id = series;
     if let Some(start) = series.0.first_chunk() {
@@ -49,19 +51,22 @@ fn place(series: Id) -> Id {
     id
 }
 
-/// Marks a key that came back from a backup, in the scope of each holder. It may be a replaced version by now and be
-/// called otherwise than its own record says, so every search looks at it. The owner's next change ends this.
+/// The index term that marks a key restored from a backup, in each grantee's scope. The version may since have been
+/// retired and so renamed, which its record does not show; every search therefore examines it. The owner's next change
+/// removes the mark.
 pub fn returned_term() -> Term {
     (CKA_STRONGROOM_RETIRED, b"returned".to_vec())
 }
 
-/// Marks a key whose own attributes hold no restriction that the record is unaware of, so that the record decides. Each write
-/// replaces a key's terms, so the mark disappears when an older build changes the key.
+/// The index term that marks a key whose attributes contain no restriction unknown to the restrictions record, so that
+/// the record is authoritative. Each write replaces a key's terms, so the mark disappears when an older build changes
+/// the key.
 pub fn reconciled_term() -> Term {
     (CKA_STRONGROOM_RETIRED, b"reconciled".to_vec())
 }
 
-/// Whether a key that is about to be written gets [`reconciled_term`]. A key without restrictions of its own needs none.
+/// Returns whether a key that is about to be written should get [`reconciled_term`]. A key with no restrictions in its
+/// attributes does not need it.
 pub fn is_reconciled(change: &Change<'_>, header: &Header, object: &Object) -> Result<bool> {
     let Some(series) = has_liftable(object).then(|| series(object, header.id)).flatten() else {
         return Ok(false);
@@ -71,7 +76,7 @@ pub fn is_reconciled(change: &Change<'_>, header: &Header, object: &Object) -> R
     Ok(!is_stricter || change.has_term(header.id, header.owner, &reconciled_term())?)
 }
 
-/// Whether this is the id of restrictions.
+/// Returns whether `id` is that of a restrictions record.
 pub fn is_record(id: Id) -> bool {
     id.0.first_chunk().is_some_and(|start| id.0[SAME..] == mark(*start))
 }
@@ -120,7 +125,7 @@ impl Said {
     }
 }
 
-/// An owner says something of a key, of which `object` is a version with this id.
+/// Updates the restrictions of the key that `object` is a version of. Does nothing for objects that have no versions.
 pub fn say(
     change: &mut Change<'_>,
     (object, id): (&Object, Id),
@@ -145,7 +150,7 @@ pub fn update(
     if said == known { Ok(()) } else { said.save(change, before) }
 }
 
-/// Those of the users from whom this version of a key was not taken away.
+/// Filters out the users whose access to this key version was revoked.
 pub fn not_ended(
     change: &mut Change<'_>,
     (object, id): (&Object, Id),
@@ -159,8 +164,8 @@ pub fn not_ended(
     Ok(users.into_iter().filter(|user| !ended(user)).collect())
 }
 
-/// Joins what another version of this record says, which gave way or comes from elsewhere, with what is here. Answers
-/// whether something is new here.
+/// Merges another copy of a restrictions record into the local one: a copy that lost a conflict, or one from another
+/// host or a backup. Returns whether the local record changed.
 pub fn join(change: &mut Change<'_>, other: &RecordRow) -> Result<bool> {
     let id = other.record.header.id;
     let theirs = Said::open(change, &other.record)?;
@@ -187,7 +192,7 @@ pub fn recorded_series(records: &impl ReadRecords) -> Result<Vec<Id>> {
     rows(records)?.iter().map(|row| Ok(Said::open(records, &row.record)?.series)).collect()
 }
 
-/// All restrictions in a file.
+/// Returns all restrictions records in the file.
 pub fn rows(records: &impl ReadRecords) -> Result<Vec<RecordRow>> {
     let headers = records.find(Kind::Object, &[NOBODY], &[])?;
     let rows = headers.into_iter().map(|header| records.whole(header.id));
@@ -201,7 +206,7 @@ pub fn by_series(records: &impl ReadRecords, rows: &[RecordRow]) -> Result<BTree
         .collect()
 }
 
-/// Joins those restrictions from elsewhere that are of these keys.
+/// Merges those of the records in `others` that belong to one of `keys`.
 pub fn join_those_of<'a>(
     change: &mut Change<'_>,
     others: &[RecordRow],
@@ -216,7 +221,7 @@ pub fn join_those_of<'a>(
     Ok(())
 }
 
-/// What owners said of their keys, for officers: they cannot open a key, but find it by its terms.
+/// The restrictions of all keys. This is for officers, who cannot decrypt a key but can match it by its index terms.
 pub struct AllSaid(Vec<Said>);
 
 impl AllSaid {
@@ -228,14 +233,15 @@ impl AllSaid {
         Ok(AllSaid(all))
     }
 
-    /// What was said of a key. `is_series` answers whether it is a version of the one whose first version has this id.
+    /// Returns a key's restrictions. `is_series` tests whether the key belongs to the series with the given
+    /// first-version id.
     pub fn of(&self, is_series: impl Fn(Id) -> bool) -> Option<&Restrictions> {
         self.0.iter().find(|said| is_series(said.series)).map(|said| &said.restrictions)
     }
 }
 
 impl Token {
-    /// The ids of all restrictions in the file, from memory if nobody restricted a key since.
+    /// Returns the ids of all restrictions records. The result is cached until restrictions change.
     pub(super) fn all_restrictions(&self, store: &Store) -> Result<Arc<HashSet<Id>>> {
         if let Some(known) = &self.index.read().restricted {
             return Ok(Arc::clone(known));
@@ -249,7 +255,7 @@ impl Token {
         Ok(all)
     }
 
-    /// What was said of a key, if anything.
+    /// Returns a key's restrictions, if it has any.
     pub(super) fn restrictions(
         &self,
         store: &Store,
@@ -264,7 +270,7 @@ impl Token {
         Ok(Said::load(store, id)?.map(|(_, said)| said.restrictions))
     }
 
-    /// An object as its owner restricted it. `None`: the owner took it away from this user.
+    /// Applies the key's restrictions record to an object. Returns `None` if the owner has revoked this user's access.
     pub(in crate::token) fn restricted(
         &self,
         store: &Store,
@@ -285,7 +291,7 @@ impl Token {
         Ok(Some(object))
     }
 
-    /// Those of a key's holders from whom it was not taken away.
+    /// Filters out the grantees whose access to the key was revoked.
     pub(in crate::token) fn present_holders(
         &self,
         object: &Object,

@@ -1,11 +1,10 @@
-//! Rotation, which puts a newer version in the place of a key; and how its owner suspends and resumes a key.
+//! Key rotation, which replaces a key with a new version, and key suspension.
 //!
-//! A rotation is one transaction. Both halves of the old version lose the uses that protect something new. Both halves
-//! of the new version are there, shared with the same users. The new version has new key material. So whoever once
-//! could use the key, and may have read it, can do nothing with the new version.
+//! A rotation is one transaction. The old version, public and private key alike, loses the usages that protect new
+//! data. The new version is created and shared with the same users. It has fresh key material, so anyone who could once
+//! use or read the old key gains nothing against the new one.
 //!
-//! A new version that has to wait for a certificate is made here, too; `certified_rotation.rs` says how it takes the
-//! old one's place.
+//! Pending versions, which wait for a certificate, are also created here. `certified_rotation.rs` activates them.
 
 mod pairing;
 mod pending;
@@ -38,24 +37,24 @@ use strongroom_model::object::template::{Draft, Origin};
 use strongroom_model::object::{Object, Template, Value, version};
 use strongroom_model::token::{Handle, Rotated};
 
-/// Where a new version begins.
+/// Whether a new version is active immediately or pending.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(in crate::token) enum Begins {
-    /// In the place of the old version, which retires at once. `compromised`: because others may know it, so a restore
-    /// must not put it back into use.
+    /// The new version is active, and the old one is retired immediately. `compromised` means that the old key may have
+    /// leaked, so a restore must not put it back into use.
     InPlace { compromised: bool },
-    /// Beside the old version, under a label of its own.
+    /// The new version is pending, under a separate label.
     Beside,
 }
 
-/// One half of a key: the old version and the new one. A new public half may have no old one.
+/// The old and new version of one object in a rotation. A new public key may have no predecessor.
 struct Step {
     old: Option<Opened>,
     id: Id,
     new: Object,
 }
 
-/// The day in UTC that is so many days from now, as YYYYMMDD.
+/// Returns the UTC date `days` days from now, as YYYYMMDD.
 pub(super) fn day(later: u64) -> [u8; 8] {
     let at = time(SystemTime::now() + Duration::from_secs(later * 86_400));
     let mut day = *b"00000000";
@@ -63,12 +62,12 @@ pub(super) fn day(later: u64) -> [u8; 8] {
     day
 }
 
-/// The present time, as CKA_STRONGROOM_MADE_AT of an object that comes into the file.
+/// Returns the current time as a value for CKA_STRONGROOM_MADE_AT.
 pub(in crate::token) fn made_now() -> Value {
     Value::Bytes(time(SystemTime::now()).into_bytes())
 }
 
-/// Takes CKA_STRONGROOM_SUSPENDED out of changes. `TemplateInconsistent` when it is there twice.
+/// Separates CKA_STRONGROOM_SUSPENDED from the other changes. Fails with `TemplateInconsistent` if it occurs twice.
 pub(in crate::token) fn split(changes: Template) -> Result<(Option<Value>, Template)> {
     let (mut said, rest): (Template, Template) =
         changes.into_iter().partition(|(kind, _)| *kind == CKA_STRONGROOM_SUSPENDED);
@@ -78,7 +77,7 @@ pub(in crate::token) fn split(changes: Template) -> Result<(Option<Value>, Templ
     }
 }
 
-/// Suspends or resumes a key. Answers what to record; `None` when nothing changes.
+/// Suspends or resumes a key. Returns the audit note, or `None` if nothing changed.
 pub(in crate::token) fn suspend(object: &mut Object, value: &Value) -> Result<Option<Note>> {
     let Value::Bool(suspended) = value else { return Err(Error::AttributeValueInvalid) };
     if object.flag(CKA_STRONGROOM_SUSPENDED) == *suspended {
@@ -88,7 +87,7 @@ pub(in crate::token) fn suspend(object: &mut Object, value: &Value) -> Result<Op
     Ok(Some(Note::of(if *suspended { Event::Suspend } else { Event::Resume })))
 }
 
-/// What to record about a change of a key's dates.
+/// Builds the audit note for a change to a key's dates.
 pub(in crate::token) fn validity(object: &Object) -> Note {
     let day = |kind| match object.get(kind) {
         Some(Value::Date(Some(date))) => String::from_utf8_lossy(date).into_owned(),
@@ -97,7 +96,7 @@ pub(in crate::token) fn validity(object: &Object) -> Note {
     Note::of(Event::Validity).detail("from", day(CKA_START_DATE)).detail("until", day(CKA_END_DATE))
 }
 
-/// The mechanism that makes keys of a type, if this host makes such keys.
+/// Returns the mechanism that generates keys of this type, if it is enabled on this host.
 fn maker(allowed: Allowed, key_type: u64, makes: fn(&Mechanism) -> bool) -> Result<&'static Mechanism> {
     let found = mechanism::all().find(|row| makes(row) && row.keys.contains(&key_type));
     let found =
@@ -105,7 +104,7 @@ fn maker(allowed: Allowed, key_type: u64, makes: fn(&Mechanism) -> bool) -> Resu
     found.check_on(allowed, CKF_GENERATE).map(|()| found)
 }
 
-/// Completes an object that follows an old one. The attributes that only versions have are still missing.
+/// Builds the new version's object from generated material. The caller adds the version attributes.
 fn complete(draft: Draft, mut material: Material, mechanism: &Mechanism) -> Result<Object> {
     material.push((CKA_KEY_GEN_MECHANISM, Value::Ulong(mechanism.id)));
     draft.complete(material)
@@ -115,7 +114,7 @@ fn draft(template: Template, login: &Arc<Login>) -> Result<Draft> {
     Draft::new(Origin::Generated, None, None, template, policy::asker(Some(login)))
 }
 
-/// The secret key that follows an old one.
+/// Generates the next version of a secret key.
 fn next_secret(allowed: Allowed, old: &Object, login: &Arc<Login>) -> Result<Object> {
     let mechanism = maker(allowed, old.key_type().unwrap_or_default(), |row| row.generate.is_some())?;
     let generate = mechanism.generate.ok_or(Error::MechanismInvalid)?;
@@ -132,8 +131,8 @@ fn next_secret(allowed: Allowed, old: &Object, login: &Arc<Login>) -> Result<Obj
     Ok(new)
 }
 
-/// The pair (public, private) that follows an old one. Both get one CKA_ID, as is the custom: the
-/// SHA-1 of the public value.
+/// Generates the next version of a key pair, as (public, private). By convention both get the SHA-1 of the public value
+/// as their CKA_ID.
 fn next_pair(
     allowed: Allowed,
     (public, private): (Option<&Object>, &Object),
@@ -150,7 +149,7 @@ fn next_pair(
         }
     };
     if weakness::of(private).is_some() {
-        // The next version of a weak RSA key has the usual exponent.
+        // The successor of a weak RSA key gets the default exponent, 65537.
         template.retain(|(kind, _)| *kind != CKA_PUBLIC_EXPONENT);
         template.push((CKA_PUBLIC_EXPONENT, Value::Bytes(vec![1, 0, 1])));
     }
@@ -166,7 +165,7 @@ fn next_pair(
     let id = Hash::Sha1.digest(new_public.bytes(value));
     version::follow(public.unwrap_or(private), &mut new_public, &id);
     version::follow(private, &mut new_private, &id);
-    // Both halves of a pair have the same number. The first public half begins a series of its own.
+    // Both keys of a pair have the same version number. A public key without a predecessor starts a new series.
     new_public.set(CKA_STRONGROOM_VERSION, Value::Ulong(version::number(&new_private)));
     if public.is_none() {
         new_public.take(CKA_STRONGROOM_SERIES);
@@ -175,13 +174,13 @@ fn next_pair(
 }
 
 impl Token {
-    /// Puts a new version of the caller's private or secret key in its place, together with its public half.
+    /// Replaces the caller's private or secret key with a new version, along with its public key.
     ///
-    /// * `ActionProhibited`: the key is not the caller's or not in the file, or a newer version took its place and still
-    ///   exists.
+    /// * `ActionProhibited`: the key is not the caller's or not a token object, or it was replaced by a newer version
+    ///   that still exists.
     /// * `KeyTypeInconsistent`: it is a public key.
-    /// * `KeySizeRange`: keys of this size are not made any more.
-    /// * `AttributeReadOnly`: what the old version could still do afterwards does not go with what it did before
+    /// * `KeySizeRange`: keys of this size can no longer be generated.
+    /// * `AttributeReadOnly`: the usages left to the retired version would conflict with its earlier ones
     ///   ([`attacks::may_become`]).
     pub fn rotate(&self, access: Access<'_>, key: Handle) -> Result<Rotated> {
         self.new_version(access, key, Begins::InPlace { compromised: true })
@@ -223,7 +222,8 @@ impl Token {
         let is_later = |one: &&Opened| version::number(one.key.object()) > version::number(key.object());
         let waits = |one: &&Opened| is_later(one) && !version::is_retired(one.key.object());
         match (begins, family.iter().rfind(waits)) {
-            // Nothing else ever activates a secret key's pending version, so success would hide that it is not rotated.
+            // A secret key's pending version is never activated automatically, so reporting success would hide that it
+            // was not rotated.
             (Begins::Beside, Some(_)) if key.class() == CKO_SECRET_KEY => {
                 let why = "the key has a pending version already: `strongroom key rotate KEY --finish` activates it";
                 return Err(Error::ActionProhibited.because(why));
@@ -235,7 +235,7 @@ impl Token {
             }
         }
         let from = found.header.id;
-        // Neither the number of a pending version is used again, nor that of an active one that was deleted or dropped.
+        // Never reuse a version number, whether of a pending version or of an active one that was deleted or dropped.
         let recorded =
             self.restrictions(&*self.store()?, key.object(), from)?.map_or(1, |said| said.highest_number());
         let number =
@@ -243,7 +243,8 @@ impl Token {
         let (mut steps, mut replaced) = self.steps(access, login, found, &key)?;
         if begins != Begins::Beside {
             replaced.extend(self.certificates(access, &key)?);
-            // Whoever could use this version could also use the one that waits, and one that still signs.
+            // Anyone who could use this version could also use a pending one, or one still in its grace period, so
+            // retire those too.
             let works = |one: &Opened| {
                 !version::is_retired(one.key.object()) || version::is_relieved(one.key.object())
             };
@@ -262,7 +263,7 @@ impl Token {
                     replaced.clear();
                     let mut label = step.new.bytes(CKA_LABEL).to_vec();
                     if label.is_empty() {
-                        // Java names the certificate, and not its key.
+                        // Java labels the certificate rather than its key.
                         let certificates = self.certificates(access, &key)?;
                         label = certificates
                             .first()
@@ -308,7 +309,8 @@ impl Token {
         Ok(())
     }
 
-    /// The halves of the next version, the private or secret one first; and further public keys of the old version.
+    /// Generates the next version's objects, private or secret key first. Also returns any additional public keys of
+    /// the old version.
     fn steps(
         &self,
         access: Access<'_>,
@@ -333,8 +335,9 @@ impl Token {
     }
 }
 
-/// Says in the key's restrictions that a new version follows an old one. So all earlier versions are replaced, also one
-/// that comes back from a backup. `begins`: how the new version was created just now; `None` if a pending one becomes active.
+/// Records in the key's restrictions that a new version succeeds `old`. This retires all earlier versions, including
+/// any restored from a backup later. `activation` is how the version was just created, or `None` when a pending version
+/// is being activated.
 pub(super) fn follow(
     change: &mut Change<'_>,
     old: &Opened,
@@ -353,7 +356,7 @@ pub(super) fn follow(
     })
 }
 
-/// Writes what belongs to the old version `number` of a key as it is after the new version took its place.
+/// Retires a key, or renames a certificate, that belongs to the superseded version `number`.
 pub(in crate::token) fn replace(
     change: &mut Change<'_>,
     login: &Arc<Login>,
@@ -368,7 +371,8 @@ pub(in crate::token) fn replace(
     rewrite(change, login, old, &object, &[])
 }
 
-/// Writes the next version of an object that was read before. `FunctionFailed` when another process changed it first.
+/// Writes the next revision of a record that was read earlier. Fails with `FunctionFailed` if another process changed
+/// it first.
 pub(in crate::token) fn rewrite(
     change: &mut Change<'_>,
     login: &Arc<Login>,
@@ -380,7 +384,7 @@ pub(in crate::token) fn rewrite(
     sharing::write(change, login, header, next, holder_changes)
 }
 
-/// The users who hold an object, without its owner.
+/// Returns the users that an object is shared with, excluding its owner.
 pub(in crate::token) fn sharers(change: &mut Change<'_>, header: &Header) -> Result<Vec<Id>> {
     let mut sharers = Vec::new();
     for holder in change.holders(header.id)? {
@@ -399,7 +403,7 @@ impl Step {
         Ok(Step { old, id, new })
     }
 
-    /// `FunctionFailed` when another process changed the old version first.
+    /// Writes the old and the new version. Fails with `FunctionFailed` if another process changed the old one first.
     fn store(&self, change: &mut Change<'_>, login: &Arc<Login>, begins: Begins) -> Result<()> {
         let mut shared = Vec::new();
         if let Some(old) = &self.old {

@@ -14,7 +14,7 @@ use strongroom_model::object::{AttributeType, Object, Value, search, version};
 
 const NOBODY: Access<'static> = Access { login: None, write: false, session: 0 };
 
-/// A certificate that has the name of a key, and another public key.
+/// A certificate that shares its CKA_ID or label with a key, but certifies a different public key.
 pub struct MismatchedCertificate {
     pub id: Id,
     pub label: String,
@@ -49,7 +49,7 @@ impl Token {
         Ok(mismatched)
     }
 
-    /// The token objects of a class that the caller sees, or those among them that have one attribute.
+    /// Returns the visible token objects of a class, optionally filtered by one attribute.
     pub(in crate::token) fn open_matching(
         &self,
         access: Access<'_>,
@@ -74,7 +74,7 @@ impl Token {
         for id in store.ids(Kind::Object, scopes, &terms)? {
             keys.extend(self.private_key(store, NOBODY, id)?);
         }
-        // The blind index has no public value of post-quantum keys, so their public key objects stand in.
+        // The blind index has no public value for post-quantum keys, so compare their public key objects instead.
         if keys.is_empty() || public_value(certificate).is_none() {
             let public_keys = self.open_matching(NOBODY, CKO_PUBLIC_KEY, Some(name))?;
             let is_certified = |key: &Opened| is_same_key(certificate, key.key.object());
@@ -89,7 +89,8 @@ impl Token {
         }
     }
 
-    /// Some programs give all certificates of a chain the names of its key.
+    /// Returns whether the certificate issued another one with the same name. Some programs give every certificate in a
+    /// chain the leaf key's names.
     fn is_issuer_in_chain(&self, certificate: &Object, name: &(AttributeType, Value)) -> Result<bool> {
         let subject = certificate.bytes(CKA_SUBJECT);
         let is_issued =
@@ -104,7 +105,8 @@ fn is_same_key(certificate: &Object, public_key: &Object) -> bool {
     version::has_same_public_key(certificate, public_key) || public_value(certificate).is_some_and(same_value)
 }
 
-/// A version that only the key's restrictions retire still has its former names in the blind index.
+/// Returns whether one of `others` is the active version of `key`. A version retired only by the restrictions record
+/// keeps its former names in the blind index.
 fn is_replaced_by_one_of(store: &Store, key: &PrivateKey, others: &[PrivateKey]) -> Result<bool> {
     let series = series_of(store, &key.row)?.unwrap_or(key.id());
     let active = active_version(store, series)?;

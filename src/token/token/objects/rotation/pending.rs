@@ -1,7 +1,7 @@
-//! Finds pending versions, also for callers who cannot decrypt all versions of a key.
+//! Finds pending key versions, even for callers that cannot decrypt every version of a key.
 //!
-//! A record's header tells whether it is retired, the blind index tells its series, and the key's restrictions name the
-//! active version. Only the audit log tells when a version was created.
+//! It combines four sources: a record's header shows whether it is retired, the blind index gives its series, the
+//! restrictions record names the active version, and the audit log has the creation time.
 
 use super::undecrypted::{family_headers, is_retired};
 use crate::audit::{Entry, Event};
@@ -16,17 +16,17 @@ use strongroom_model::Id;
 use strongroom_model::object::version;
 use strongroom_model::token::Handle;
 
-/// A pending version, as far as it is known without a login.
+/// What can be learned about a pending version without a login.
 pub struct PendingVersion {
     pub id: Id,
     pub owner: String,
     /// The label of its public key. Empty for a secret key, whose label is encrypted.
     pub label: String,
-    /// When it came into this token (RFC 3339). `None`: before the oldest entry of the audit log.
+    /// When it was added to this token (RFC 3339). `None` if that predates the oldest audit entry.
     pub since: Option<String>,
 }
 
-/// What the audit log says about a version.
+/// A version's state according to the audit log.
 enum History {
     Pending { since: String, public_key: Option<Id> },
     Activated,
@@ -63,7 +63,7 @@ impl Token {
                 Some(History::Pending { since, public_key }) => (Some(since), public_key),
                 Some(History::Activated) => continue,
                 None if self.config().cluster.is_some() => continue,
-                // A restored version may be an old one, which only the key's restrictions retire.
+                // A restored version may be an old one that is retired only by the restrictions record.
                 None if store.has_term(id, owner, &returned_term())? => continue,
                 None => (None, None),
             };
@@ -78,7 +78,7 @@ impl Token {
 
 /// The private records that are neither retired nor the active version of their key, each with its owner.
 fn inactive_versions(store: &Store) -> Result<BTreeMap<Id, Id>> {
-    // Creating the second version rewrites the first one, so a record that was written only once begins no series.
+    // Creating the second version rewrites the first, so a record that was written only once cannot start a series.
     let may_begin_series =
         |header: &&Header| header.version > 1 && header.owner != Id::NONE && !is_record(header.id);
     let mut all_series: BTreeSet<Id> =
