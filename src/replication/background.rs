@@ -1,13 +1,13 @@
-//! The thread that synchronises a token inside a program that loaded the module. It waits until no other process of
-//! this host does so. It works until C_Finalize, or until an agent starts.
+//! The background thread that replicates a token inside a program that loaded the module. It starts replicating when no
+//! other process on this host does, and continues until C_Finalize or until an agent starts.
 //!
-//! The thread is a guest in the program. It has a token and connections of its own, so the program's threads never wait
-//! for it. It starts with signals blocked, so it handles none of the program's. If it panics, the program goes on. A
-//! forked child has no such thread, and forgets its parent's. The two share nothing but file locks, which belong to the
-//! parent alone (`store::process_lock`).
+//! The thread must not disturb the program. It has a separate `Token` and separate connections, so the program's
+//! threads never wait for it. It starts with signals blocked, so it handles none of the program's. If it panics, the
+//! program continues. A forked child has no such thread, and forgets its parent's. Parent and child share only file
+//! locks, which belong to the parent alone (`store::process_lock`).
 //!
-//! If the program closes the thread's descriptors, the thread stops for good without dropping anything, and a new one
-//! takes its place.
+//! If the program closes the thread's file descriptors, the thread parks forever without dropping anything, and a new
+//! thread replaces it.
 
 use super::canary::{self, Canary};
 use super::run::{Agent, keep};
@@ -24,22 +24,22 @@ use strongroom_token::Token;
 use strongroom_token::store::sync_lock::{self, SyncLock};
 use tokio::sync::Notify;
 
-/// How often the thread checks whether another process synchronises this host. It also waits this long before it first
-/// touches a file, so that programs that end sooner notice nothing of it.
+/// How often the thread checks whether another process replicates this token. It also waits this long before it first
+/// opens a file, so that short-lived programs are not affected.
 const LOOK: Duration = Duration::from_millis(250);
-/// How often the thread looks again at a token that does not exist yet, or is in no cluster.
+/// The poll interval for a token that does not exist yet, or is not in a cluster.
 const LOOK_AGAIN: Duration = Duration::from_secs(2);
-/// The longest pause after a failure.
+/// The maximum backoff after a failure.
 const LONGEST_PAUSE: Duration = Duration::from_secs(60);
-/// How long C_Finalize waits for the thread. One that is still writing ends by itself later.
+/// How long C_Finalize waits for the thread. A thread that is still writing exits by itself later.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// Has no rank, because its holder takes no ranked lock.
+/// This lock has no rank, because no ranked lock is taken while it is held.
 static THREADS: Mutex<Threads> = Mutex::new(Threads { all: Vec::new(), resting: Vec::new() });
 
 struct Threads {
     all: Vec<Arc<Thread>>,
-    /// Tokens of threads that ended, for the next C_Initialize.
+    /// The tokens of threads that have exited, for reuse after the next C_Initialize.
     resting: Vec<&'static Token>,
 }
 
@@ -51,7 +51,8 @@ struct Thread {
     handle: Mutex<Option<JoinHandle<()>>>,
 }
 
-/// Like [`Thread::changed`], for async code. It belongs to one runtime, and writes to a descriptor of that.
+/// Like [`ReplicationThread::changed`], for async code. It belongs to one runtime, and writes to one of its file
+/// descriptors.
 #[derive(Default)]
 struct Waker {
     called: Notify,
@@ -69,15 +70,15 @@ struct State {
     stop: bool,
     woken: bool,
     ended: bool,
-    /// The state that the log reported last.
+    /// The connection state that was last logged.
     connected: bool,
-    /// Present while a runtime runs.
+    /// Present while a runtime is running.
     waker: Weak<Waker>,
 }
 
 /// Starts a thread for a slot. Touches no file and waits for nothing.
 pub fn start(slot: &SlotConfig) {
-    // Locked until the new thread is in the list: a fork must find its token there.
+    // Hold the lock until the new thread is in the list, so that a fork finds its token there.
     let mut threads = locked(&THREADS);
     let rests = threads.resting.iter().position(|token| token.config() == slot);
     let thread = Arc::new(Thread {
@@ -98,7 +99,7 @@ pub fn start(slot: &SlotConfig) {
     }
 }
 
-/// Stops all threads of this process and waits for their end.
+/// Stops all replication threads of this process, and waits for them to exit.
 pub fn stop() {
     let threads = locked(&THREADS).all.clone();
     threads.iter().for_each(|thread| thread.tell(|state| state.stop = true));
@@ -108,13 +109,13 @@ pub fn stop() {
             log::warn!("cluster: the thread of {} ends later", thread.token.path().display());
             continue;
         }
-        // The thread sets `ended` last, so this takes no time.
+        // The thread sets `ended` last, so the join returns immediately.
         let handle = locked(&thread.handle).take();
         handle.map(JoinHandle::join);
     }
 }
 
-/// Wakes this process's thread for the token, so that it checks at once. Returns whether there is one.
+/// Wakes this process's replication thread for the token. Returns whether there is one.
 pub fn ring(token: &Path) -> bool {
     let threads = locked(&THREADS);
     let Some(thread) = threads.all.iter().find(|thread| thread.token.path() == token) else { return false };
@@ -122,7 +123,7 @@ pub fn ring(token: &Path) -> bool {
     true
 }
 
-/// The tokens of all threads, and the list of threads, which is locked during a fork.
+/// Prepares for a fork. Returns the tokens of all threads, and a guard that keeps the thread list locked.
 pub fn before_fork() -> (Vec<&'static Token>, Box<dyn Any>) {
     let threads = locked(&THREADS);
     (threads.all.iter().map(|thread| thread.token).collect(), Box::new(threads))
@@ -135,7 +136,7 @@ pub fn forget_parents() {
     std::mem::take(&mut threads.all).into_iter().for_each(std::mem::forget);
 }
 
-/// Runs a part of the thread's work. A panic is logged, and costs a pause.
+/// Runs `f`, and returns `None` if it fails or panics. A panic is logged.
 fn guarded<T>(work: impl FnOnce() -> Result<T>) -> Option<T> {
     match catch_unwind(AssertUnwindSafe(work)) {
         Ok(Ok(done)) => Some(done),
@@ -170,7 +171,7 @@ impl Thread {
         Ok(())
     }
 
-    /// A runtime that checks its descriptors before and after each wait.
+    /// Builds a runtime that checks its file descriptors before and after each wait.
     fn runtime(self: &Arc<Self>) -> Result<tokio::runtime::Runtime> {
         let waker = Arc::new(Waker::default());
         let (thread, watched) = (Arc::clone(self), Arc::clone(&waker));
@@ -187,10 +188,11 @@ impl Thread {
         Ok(runtime)
     }
 
-    /// Hands the work to a new thread. This one sleeps for ever, because unwinding would close the program's files.
+    /// Hands over to a new thread. This one parks forever, because unwinding would close descriptors that now belong to
+    /// the program.
     fn abandon(self: &Arc<Self>) -> ! {
         log::warn!("cluster: the program closed the descriptors of the background thread");
-        // A forked child must not close what has these numbers now.
+        // Unregister the descriptors: a forked child must not close whatever has these numbers now.
         drop(strongroom_base::descriptors::of_parent());
         // This thread keeps its store, so the new one opens another.
         if let Err(error) = self.spawn(Thread::close) {
@@ -232,7 +234,7 @@ impl Thread {
         });
     }
 
-    /// Waits until the thread's state satisfies `is`, but not longer than `until`. Returns whether it does.
+    /// Waits until the thread's state satisfies `predicate`, or until the deadline. Returns whether it does.
     fn wait_for(&self, until: Instant, is: impl Fn(&State) -> bool) -> bool {
         let mut state = locked(&self.state);
         loop {
@@ -245,7 +247,7 @@ impl Thread {
         }
     }
 
-    /// Sleeps for `pause`, or until it is woken. Returns whether to go on.
+    /// Sleeps for `pause`, or until woken. Returns false if the thread should stop.
     fn rest(&self, pause: Duration) -> bool {
         self.wait_for(Instant::now() + pause, |state| state.stop || state.woken);
         let mut state = locked(&self.state);
@@ -253,13 +255,13 @@ impl Thread {
         !state.stop
     }
 
-    /// Synchronises the token if no other process does. Returns how long to rest afterwards.
+    /// Replicates the token if no other process does. Returns how long to sleep afterwards.
     fn attempt(self: &Arc<Self>) -> Result<Duration> {
         let (Some(cluster), true) = (&self.token.config().cluster, self.token.is_made()) else {
             return Ok(LOOK_AGAIN);
         };
-        // Opens the token file before it looks at the locks. Opening fails if another copy of this library in the
-        // process has the file (`store::one_copy`), and then this copy may not touch the locks either.
+        // Open the token file before checking the locks. Opening fails if another copy of this library in the process
+        // has the file open (`store::one_copy`), and this copy must then not touch the locks either.
         if self.token.member_id()?.is_none() {
             self.token.close();
             return Ok(LOOK_AGAIN);

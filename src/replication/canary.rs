@@ -1,7 +1,9 @@
-//! Notices that the program has closed the descriptors of a runtime, as a daemon does with all that it finds.
+//! Detects that the program has closed a tokio runtime's file descriptors, as daemons do when they close all
+//! descriptors.
 //!
 //! Such a runtime can be neither used nor dropped: it would write to, and close, whatever has those numbers now. tokio
-//! does not tell its descriptors, so one socket is opened before them and one after. Closing a range hits these, too.
+//! does not expose its descriptors, so one canary socket is opened before them and one after. Closing a range closes
+//! the canaries too.
 
 use std::os::unix::net::UnixDatagram;
 use std::sync::OnceLock;
@@ -9,10 +11,10 @@ use strongroom_base::descriptors::Entry;
 use strongroom_base::error::{Error, Result};
 use tokio::runtime::{Builder, Runtime};
 
-/// Builds a runtime with timers and sockets, unless the program has closed the descriptors of the first one.
+/// Builds a runtime with timers and I/O, unless the program has closed the descriptors of the process's first runtime.
 ///
-/// tokio makes a socket pair for signals with the first runtime of a process, and each later one reads from it. If the
-/// program has closed it, that would be a file of the program's, and tokio offers no way to make a new pair.
+/// tokio creates a socket pair for signals with the first runtime, and every later runtime reads from it. If the
+/// program has closed it, the number may now be one of the program's files, and tokio cannot create a new pair.
 pub fn build(builder: &mut Builder) -> Result<Runtime> {
     static FIRST: OnceLock<Canary> = OnceLock::new();
     let mut build = || builder.enable_all().build().map_err(|error| Error::HostMemory.because(error));
@@ -35,7 +37,7 @@ pub fn build(builder: &mut Builder) -> Result<Runtime> {
 pub struct Canary(Vec<(Entry, UnixDatagram)>);
 
 impl Canary {
-    /// Watches the descriptors that `open` makes.
+    /// Runs `open` between opening two canary sockets, to guard the descriptors that it creates.
     pub fn around<T>(open: impl FnOnce() -> Result<T>) -> Result<(Canary, T)> {
         let socket = || {
             let socket = UnixDatagram::unbound().and_then(|socket| Ok((Entry::of(&socket)?, socket)));

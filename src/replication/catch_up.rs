@@ -1,7 +1,8 @@
-//! What a host reads when it connects: what changed since it was connected last, or everything if it cannot know that.
+//! Catching up with etcd after connecting: a host reads the changes since it was last connected, or does a full resync
+//! if it cannot determine them.
 //!
-//! A host sends again whatever etcd lost. But an etcd without any member of the token is a wrong cluster until `cluster resync`.
-//! Otherwise the host would go on alone there, and take that for a majority.
+//! A host resends whatever etcd has lost. But an etcd without any member of the token counts as the wrong cluster until
+//! `cluster resync` is run. Otherwise the host would continue there alone, and mistake that for a majority.
 
 use super::engine::{Engine, Seen};
 use super::etcd::{Header, KeyValue};
@@ -16,9 +17,11 @@ use strongroom_model::Id;
 use strongroom_token::store::{Position, ReadRecords};
 
 impl ThisHost<'_> {
-    /// Reads and applies what changed in etcd since this host's position. It reads everything if there is no position,
-    /// if etcd is another one or was restored from an older snapshot, or if `read_again` is set. Then it also sends
-    /// what etcd lacks. `watch` gets the progress: how many of how many records are read.
+    /// Reads and applies the changes in etcd since this host's position.
+    ///
+    /// Does a full resync if there is no position, if etcd is a different cluster or was restored from an older
+    /// snapshot, or if `read_again` is set. A full resync also sends the records that etcd lacks. `progress` receives
+    /// the number of records read, and the total.
     pub async fn catch_up(
         &mut self,
         engine: &mut Engine,
@@ -29,8 +32,8 @@ impl ThisHost<'_> {
         let first = engine.all(&self.member.places.members()).await?;
         let epochs = engine.all(&self.member.places.epochs()).await?;
         let header = first.header.unwrap_or_default();
-        // A host that was in a cluster must not go on alone in an empty etcd, and call that a majority. A host whose
-        // own record as a member still waits to be sent has only just begun, so there etcd may be empty.
+        // A former cluster member must not continue alone in an empty etcd. But if the host's own member record has not
+        // been sent yet, the cluster is new, and etcd may be empty.
         let was_there =
             self.etcd.position.revision > 0 && !self.member.store.is_pending(self.member.signer.id)?;
         if first.kvs.is_empty() && was_there && !self.etcd.read_again {
@@ -79,7 +82,8 @@ impl ThisHost<'_> {
         }
     }
 
-    /// Applies what changed since the position, as of `revision`. Returns how many records etcd had then.
+    /// Applies the changes since the position, as of `revision`. Returns the number of records in etcd at that
+    /// revision.
     async fn read_pages(
         &mut self,
         engine: &mut Engine,
@@ -87,8 +91,8 @@ impl ThisHost<'_> {
         seen: &mut HashSet<Id>,
         watch: &mut dyn FnMut(u64, u64),
     ) -> std::result::Result<u64, Stop> {
-        // Begins at the value that `etcd_state` checked, if that is older than the position. In between there are no
-        // records, unless etcd was restored from a snapshot and went on.
+        // Start at the value that `etcd_state` checked, if that is older than the position. There are no records in
+        // between, unless etcd was restored from a snapshot and has been written to since.
         let upto = self.etcd.newest.as_ref().map_or(i64::MAX, |etcd_state| etcd_state.revision);
         let news = self.etcd.position.revision.min(upto) + 1;
         let mut pages = Pages::of(self.member.places.records(), PAGE).at(revision).since(news);
@@ -104,7 +108,7 @@ impl ThisHost<'_> {
             taken?;
             next = following?;
             if next.is_some() && self.report.condition.connected {
-                // Programs that change something here do not wait for the end of a long reading.
+                // Send pending changes between pages, so that local writers need not wait for a long read to finish.
                 self.send(engine).await?;
             }
         }

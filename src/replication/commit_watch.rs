@@ -1,6 +1,8 @@
-//! Notices when any process of this host commits something for the other members. That process touches the lock file
-//! (`store::sync_lock::ring`), and inotify reports it, so writers need not know who watches. The outbox then has the
-//! changes. Where the kernel gives no inotify instance, the outbox is checked every second.
+//! Detects when any process on this host commits a change that must be replicated.
+//!
+//! The writer touches the lock file (`store::sync_lock::ring`), and inotify reports that, so writers need not know
+//! which process is watching. The changes themselves are in the outbox. If no inotify instance is available, the outbox
+//! is polled every second.
 
 use rustix::fs::inotify;
 use std::io::{ErrorKind, Result};
@@ -13,10 +15,10 @@ use tokio::net::unix::pipe::Receiver;
 /// How often the outbox is checked without inotify.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// `None`: the kernel gave no inotify instance.
+/// Waits for local commits. Contains `None` if no inotify instance is available.
 pub struct CommitWatch(Option<Watch>);
 
-/// Fields are dropped in this order: the entry must go before its descriptor.
+/// The field order matters: the entry must be dropped before its descriptor.
 struct Watch {
     _entry: Entry,
     events: Receiver,
@@ -33,7 +35,7 @@ impl Watch {
 }
 
 impl CommitWatch {
-    /// Watches for commits to the token file at `path`, which this process synchronises. Must be called inside a
+    /// Watches for commits to the token file at `path`, which this process replicates. Must be called inside a tokio
     /// runtime.
     pub fn new(path: &Path) -> CommitWatch {
         let watch = Watch::new(path).inspect_err(|error| {
@@ -45,7 +47,7 @@ impl CommitWatch {
         CommitWatch(watch.ok())
     }
 
-    /// Returns when something was committed since the last call.
+    /// Waits until something has been committed since the last call.
     pub async fn committed(&self) {
         let Some(Watch { events: watch, .. }) = &self.0 else { return tokio::time::sleep(LOOK).await };
         let mut events = [0; 4096];

@@ -1,5 +1,7 @@
-//! Compares this host's records with etcd one by one, and reads everything from etcd again. `compare` changes nothing.
-//! `resync` asks the process that synchronises this host, or does the work itself if there is none.
+//! Consistency check and full resync against etcd.
+//!
+//! `compare` compares this host's records with etcd one by one, and changes nothing. `resync` reads everything from
+//! etcd again. It delegates to the process that replicates this token, if there is one.
 
 use super::engine::Engine;
 use super::etcd::KeyValue;
@@ -19,43 +21,44 @@ use strongroom_token::store::sync_lock::{self, SyncLock};
 use strongroom_token::store::{Kind, ReadRecords, RecordRow};
 use tokio::time::sleep;
 
-/// How long a difference must last to count. Records may be under way.
+/// How long a difference must persist before it is reported, because records may still be in transit.
 const LASTS: Duration = Duration::from_secs(3);
-/// How often differences are checked again. If there are more than `LOOKED_AT_AGAIN`, they are not.
+/// The interval between rechecks of the differences. They are not rechecked if there are more than
+/// `MAX_RECHECKED_FINDINGS`.
 const LOOK: Duration = Duration::from_millis(200);
 const LOOKED_AT_AGAIN: usize = 1_000;
 
-/// What is wrong with a record.
+/// How a record differs between this host and etcd.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Difference {
     MissingHere,
     MissingInEtcd,
     NewerHere,
     NewerInEtcd,
-    /// Neither is newer. The merge decides which one stays when the host reads the record.
+    /// The contents differ, but neither is newer. Conflict resolution picks one when the host reads the record.
     NotTheSame,
-    /// This host refuses what etcd has, and why.
+    /// This host rejects the value in etcd, for this reason.
     Refused(String),
-    /// This host's own record is damaged, and how.
+    /// The local record is corrupt, as described.
     Damaged(String),
 }
 
-/// A record that is not the same in both places.
+/// A record that differs between this host and etcd.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
     /// The record's id, or its whole key in etcd if that has no id.
     pub record: String,
     pub kind: Option<Kind>,
     pub difference: Difference,
-    /// The record's versions.
+    /// The record's local version. `in_etcd` is its version in etcd.
     pub here: Option<u64>,
     pub in_etcd: Option<u64>,
-    /// It waits in the outbox.
+    /// Whether the record is waiting in the outbox.
     pub pending: bool,
     place: Vec<u8>,
 }
 
-/// The result of comparing everything.
+/// The result of comparing all records.
 #[derive(Clone, Debug)]
 pub struct Comparison {
     /// etcd's revision when it was read.
@@ -66,8 +69,8 @@ pub struct Comparison {
 
 type Asked<T> = std::result::Result<T, Stop>;
 
-/// Compares everything. `watch` gets the progress: how many of how many records are compared. `ActionProhibited`: the
-/// token is no member of a cluster.
+/// Compares all records with etcd. `progress` receives the number of records compared, and the total. Returns
+/// `ActionProhibited` if the token is not a member of a cluster.
 pub fn compare(
     token: &Token,
     config: &ClusterConfig,
@@ -189,23 +192,24 @@ impl Finding {
     }
 }
 
-/// The result of reading everything again.
+/// The result of a full resync.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Resynced {
-    /// Whether another process did it, which synchronises this host.
+    /// Whether the resync was done by another process, which replicates this token.
     pub by_agent: bool,
-    /// How many records changed here, and how many etcd lacked and got. `None` if another process did it.
+    /// The number of records that changed locally. `sent` is the number that were sent to etcd. Both are `None` if
+    /// another process did the resync.
     pub taken: Option<u64>,
     pub sent: Option<u64>,
-    /// Records that etcd lacked when everything was read, and still lacks.
+    /// The number of records that etcd lacked at the resync, and still lacks.
     pub pending: u64,
 }
 
-/// Why everything was not read again (yet).
+/// The reason why a full resync has not happened, or not yet.
 #[derive(Debug)]
 pub enum Unread {
     Stop(Stop),
-    /// The process that synchronises this host is cut off from etcd, and why. It reads everything when etcd is back.
+    /// The replicating process cannot reach etcd, for this reason. It will resync when etcd is back.
     Later(String),
 }
 
@@ -215,8 +219,8 @@ impl<T: Into<Stop>> From<T> for Unread {
     }
 }
 
-/// Reads everything from etcd again, and sends what etcd lacks. The process that synchronises this host does it, or
-/// this process if there is none.
+/// Does a full resync: reads everything from etcd again, and sends what etcd lacks. The process that replicates this
+/// token does it, or this process if there is none.
 pub fn resync(
     token: &Token,
     config: &ClusterConfig,

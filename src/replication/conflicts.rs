@@ -1,5 +1,5 @@
-//! One user's keys and passwords change on hosts that cannot reach each other, case by case. When the hosts are
-//! connected again, nothing may be lost. (`histories` tests all such changes in any order.)
+//! Tests of conflict resolution when a user's keys and passwords change on partitioned hosts, case by case. Nothing may
+//! be lost after the partition heals. (`histories` tests such changes in arbitrary order.)
 
 use super::hosts::{Hosts, access, key, text};
 use cryptoki_sys::CKA_LABEL;
@@ -28,13 +28,13 @@ fn make(token: &Token, login: &Arc<Login>, label: &str) {
     token.insert_all(access(login), vec![made], &|| Note::of(Event::Generate)).unwrap();
 }
 
-/// The user replaces the given password with their own. Returns the login with the new keys.
+/// Replaces a user's temporary password with one that they choose. Returns the login with the new keys.
 fn own(token: &Token, name: &str, given: &str, password: &str) -> Arc<Login> {
     let login = person(token, name, given);
     token.set_pin(access(&login), given.as_bytes(), password.as_bytes()).unwrap().expect("new keys")
 }
 
-/// There is one object for each label, and it opens.
+/// Asserts that there is exactly one object for each label, and that it can be decrypted.
 fn opens(token: &Token, login: &Arc<Login>, labels: &[&str]) {
     for label in labels {
         let found = token.find(access(login), &text(CKA_LABEL, label)).unwrap();
@@ -43,7 +43,7 @@ fn opens(token: &Token, login: &Arc<Login>, labels: &[&str]) {
     }
 }
 
-/// How many data keys open with the keys of an earlier login.
+/// Counts the data keys that an earlier login's keys can still decrypt.
 fn opened_by(token: &Token, former: &Login) -> usize {
     let store = token.store().unwrap();
     let headers = store.list(Kind::Object).unwrap();
@@ -63,8 +63,8 @@ fn what_others_sealed_for_the_keys_of_before_is_his() {
         make(here, &given, "old");
         hosts.settle();
         own(here, "alice", "pw-0", "hers");
-        // The other host does not know yet. Alice works there with the earlier password, and bob shares a key with
-        // alice.
+        // The change has not reached the other host. There, alice still uses the earlier password, and bob shares a key
+        // with her.
         let alice = person(there, "alice", "pw-0");
         make(there, &alice, "new");
         let old = there.find(access(&alice), &text(CKA_LABEL, "old")).unwrap()[0];
@@ -104,7 +104,7 @@ fn her_own_password_stays_when_an_officer_gave_one_elsewhere() {
         let alice = own(here, "alice", "pw-0", "hers");
         make(here, &alice, "here");
         let officer = hosts.officer(1);
-        // The number of resets does not matter: the password that brought new keys stays.
+        // However many resets there are, the password that came with new keys wins.
         for _ in 0..3 {
             there.reset_password(access(&officer), "alice", b"reset").unwrap();
         }
@@ -112,7 +112,7 @@ fn her_own_password_stays_when_an_officer_gave_one_elsewhere() {
         hosts.settle();
         for token in &hosts.tokens {
             refuses(token, "alice", "reset");
-            // The first time, this opens what was made with that password.
+            // The first call recovers the objects that were created under the reset password.
             let _ = token.recall(access(&person(token, "alice", "hers")), b"reset");
             hosts.settle();
             let alice = person(token, "alice", "hers");
@@ -130,7 +130,7 @@ fn her_own_password_stays_when_an_officer_gave_one_elsewhere() {
     }
 }
 
-/// Alice chooses a password of their own on each of two hosts. Returns the one that stays, then the other.
+/// Alice sets a different password on each of two partitioned hosts. Returns the winning password, then the losing one.
 fn two_of_her_own(hosts: &Hosts, passwords: [&'static str; 2]) -> [&'static str; 2] {
     for (token, password) in hosts.tokens.iter().zip(passwords) {
         let alice = own(token, "alice", "pw-0", password);
@@ -190,7 +190,7 @@ fn who_gives_a_password_does_not_come_by_keys_that_are_astray() {
     }
 }
 
-/// Creates and deletes an officer, which brings a new reset key.
+/// Creates and deletes an officer, which rotates the reset key.
 fn new_reset_key(hosts: &Hosts, host: usize) {
     let (token, officer) = (&hosts.tokens[host], hosts.officer(host));
     token.create_user(access(&officer), "late", Role::Officer, b"pw-0").unwrap();
@@ -241,7 +241,7 @@ fn copies_of_a_data_key_that_were_wrapped_anew_apart_all_open() {
     here.share(access(&carol), hers, &["alice", "bob"]).unwrap();
     hosts.settle();
     let given = [person(here, "alice", "pw-0"), person(here, "bob", "pw-0")];
-    // Neither change makes a new version of carol's key, so one of the two records stays as it is.
+    // Neither change creates a new version of carol's key, so one of the two conflicting records is kept unchanged.
     own(here, "alice", "pw-0", "their-own");
     own(there, "bob", "pw-0", "their-own");
     for _ in 0..2 {

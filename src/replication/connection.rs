@@ -1,6 +1,7 @@
-//! A connection to a member of etcd, as a guest in somebody else's process. It never raises SIGPIPE. Forked children
-//! close it; otherwise it would stay open for etcd after their parent's end. It counts the bytes that pass, because
-//! they distinguish a slow answer from none.
+//! The TCP connection to an etcd member, made safe for use inside another program's process.
+//!
+//! It never raises SIGPIPE. Forked children close it, or it would stay open at etcd after their parent exits. It counts
+//! the bytes transferred, so that a slow response can be distinguished from a missing one.
 
 use super::name_lookup::{Names, addresses};
 use hyper_util::rt::TokioIo;
@@ -26,8 +27,8 @@ pub struct Traffic {
     said: AtomicU64,
 }
 
-/// How many turns the connection gets at most to send a request. After `CALM` turns without a new byte, the request
-/// counts as sent.
+/// The maximum number of yields while waiting for a request to be sent. It counts as sent after `IDLE_YIELDS` yields
+/// without a new byte.
 const TURNS: u32 = 64;
 const CALM: u32 = 4;
 
@@ -36,7 +37,7 @@ impl Traffic {
         self.heard.load(Ordering::Relaxed)
     }
 
-    /// Waits for `answer`, and does `work` on this thread while etcd makes that answer.
+    /// Awaits `response`, and runs `f` on this thread while etcd processes the request.
     pub async fn meanwhile<A, W>(&self, answer: impl Future<Output = A>, work: impl FnOnce() -> W) -> (A, W) {
         let work = async {
             self.request_sent().await;
@@ -45,8 +46,8 @@ impl Traffic {
         tokio::join!(answer, work)
     }
 
-    /// Waits until the request is sent. All tasks of a runtime share its thread, so none can send while another one
-    /// works.
+    /// Waits until the request has been sent. All tasks of the runtime share one thread, so nothing is sent while
+    /// blocking code runs.
     async fn request_sent(&self) {
         let said = || self.said.load(Ordering::Relaxed);
         let (before, mut last, mut calm) = (said(), said(), 0);
@@ -62,7 +63,7 @@ impl Traffic {
     }
 }
 
-/// A TCP connection. Fields are dropped in this order: the entry must go before its descriptor.
+/// A TCP connection. The field order matters: the entry must be dropped before its descriptor.
 pub struct Connection {
     _entry: Entry,
     stream: TcpStream,
@@ -78,10 +79,10 @@ impl Connection {
     }
 }
 
-/// How long an address may be silent before the next one is tried beside it (RFC 8305 §5).
+/// The delay before the next address is tried in parallel: the "Connection Attempt Delay" of RFC 8305 §5.
 const HEAD_START: Duration = Duration::from_millis(250);
 
-/// Connects to the address that answers first. They are tried in order.
+/// Connects to whichever address accepts first, with staggered attempts in the given order.
 async fn first_of(addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
     let mut last = io::Error::new(io::ErrorKind::NotFound, "no address");
     let (mut addresses, mut attempts) = (addresses.into_iter(), JoinSet::new());
@@ -116,8 +117,8 @@ impl AsyncRead for Connection {
     }
 }
 
-/// Writes one buffer at a time, with `send`, which can be asked not to raise SIGPIPE. `writev` takes many buffers, but
-/// cannot be asked that, and SIGPIPE ends a program that does not handle it.
+/// Writes one buffer at a time with `send`, which can suppress SIGPIPE. `writev` takes many buffers but cannot suppress
+/// it, and SIGPIPE kills a program that does not handle it.
 impl AsyncWrite for Connection {
     fn poll_write(
         mut self: Pin<&mut Self>,
@@ -140,7 +141,7 @@ impl AsyncWrite for Connection {
     }
 }
 
-/// Makes connections for tonic.
+/// The connector that opens connections for tonic.
 pub struct Dial {
     pub names: Names,
     pub traffic: Arc<Traffic>,

@@ -1,6 +1,7 @@
-//! Sends a change to etcd's majority from the caller's thread, when no process synchronises this host. For as long as
-//! that takes, the thread does what an agent does: it connects, reads everything new and sends the outbox. The
-//! connection stays open for the process's next change, because making one takes ten times as long as using it.
+//! Majority writes to etcd from the caller's thread, when no process on this host replicates the token.
+//!
+//! For the duration of the write, the thread acts as an agent: it connects, catches up and sends the outbox. The
+//! connection is kept for the process's next change, because opening one takes ten times as long as using it.
 
 use super::background;
 use super::canary::Canary;
@@ -20,15 +21,16 @@ use strongroom_token::store::{Fate, Header, Store};
 use tokio::runtime::Runtime;
 use tokio::time::{sleep, timeout, timeout_at};
 
-/// How long this program's own background thread may take to start synchronising. After that, the caller does it.
+/// How long this program's background thread may take to start replicating. After that, the caller sends the change
+/// itself.
 const HEARD: Duration = Duration::from_millis(300);
 const LOOK: Duration = Duration::from_millis(2);
-/// The pause before another attempt to reach etcd.
+/// The delay before retrying to reach etcd.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// How long an unused connection stays open. etcd forgets its login after 300 s.
+/// How long an idle connection is kept. etcd expires its login after 300 s.
 const KEPT: Duration = Duration::from_secs(60);
-/// How long etcd may take to answer on such a connection before a new one is made.
+/// How long etcd may take to respond on a reused connection before a new one is opened.
 const STALE: Duration = Duration::from_secs(1);
 
 /// Checks that a change can reach the majority: `MajorityWriter::ready`.
@@ -58,13 +60,13 @@ pub fn ready<'a>(
     }
 }
 
-/// Whether the background thread, woken at the first call, still has time to start.
+/// Whether the background thread, which was woken at the first call, still has time to start.
 fn heard(asked: &mut Option<Instant>) -> bool {
     asked.get_or_insert_with(Instant::now).elapsed() < HEARD
 }
 
-/// Another process or thread of this host sends the change. If it ends before the change is in etcd, the caller sends
-/// it.
+/// A write that another process or thread of this host sends. If that exits before the change is in etcd, the caller
+/// takes over.
 struct Handed<'a> {
     token: &'a Token,
     cluster: &'a ClusterConfig,
@@ -81,7 +83,7 @@ impl PendingWrite for Handed<'_> {
             }
             match Own::begin(self.token, self.cluster, until) {
                 Ok(Some(mut own)) => return own.await_fate(store, changed, until),
-                // Another process was faster, or etcd cannot be reached. The change waits in the outbox.
+                // Another process took over first, or etcd is unreachable. The change stays in the outbox.
                 Ok(None) | Err(_) => std::thread::sleep(PAUSE),
             }
         }
@@ -106,12 +108,11 @@ impl Connection {
     }
 }
 
-/// The last connection of this process. Only `try_lock` is safe here: another thread may have held the lock during a
-/// fork.
+/// This process's cached connection. Only `try_lock` is safe here: another thread may have held the lock during a fork.
 static IDLE: Mutex<Option<Idle>> = Mutex::new(None);
 
 struct Idle {
-    /// A forked child inherits the connection, and must not use it.
+    /// The ID of the process that opened the connection. A forked child inherits it, but must not use it.
     process: u32,
     to: ClusterConfig,
     since: Instant,
@@ -141,19 +142,19 @@ pub fn forget() {
     }
 }
 
-/// The caller's thread sends the change.
+/// A write that the caller's thread sends itself.
 struct Own<'a> {
     host: ThisHost<'a>,
     /// `None` only while this is dropped.
     connection: Option<Connection>,
-    /// Whether etcd answered every request. Only then is the connection kept.
+    /// Whether etcd responded to every request. Only then is the connection reused.
     works: bool,
     cluster: &'a ClusterConfig,
     _sync_lock: SyncLock,
 }
 
 impl<'a> Own<'a> {
-    /// Connects and reads everything new. `None`: another process synchronises this host by now.
+    /// Connects and catches up. Returns `None` if another process has started replicating the token.
     fn begin(
         token: &'a Token,
         cluster: &'a ClusterConfig,
@@ -191,8 +192,7 @@ impl<'a> Own<'a> {
     }
 }
 
-/// Reads everything new, and checks that the others know this host. Uses the connection that was `left`, if it still
-/// works.
+/// Catches up, and checks that the other members recognise this host. Reuses the `cached` connection if it still works.
 async fn reach(
     host: &mut ThisHost<'_>,
     left: Option<Engine>,
@@ -215,7 +215,7 @@ async fn read(host: &mut ThisHost<'_>, engine: &mut Engine) -> std::result::Resu
     recognition::check(host, engine).await
 }
 
-/// Sends the outbox, oldest records first, until the change is settled.
+/// Sends the outbox, oldest records first, until the outcome of the change is known.
 async fn send(
     host: &mut ThisHost<'_>,
     engine: &mut Engine,

@@ -1,5 +1,5 @@
-//! The etcd client: gRPC with mutual TLS, the login of the configured user, and the calls that synchronising needs. It
-//! knows keys, values and revisions, but not records.
+//! The etcd client: gRPC with mutual TLS, authentication as the configured user, and the calls that replication needs.
+//! It deals in keys, values and revisions, not in records.
 
 use super::connection::{Dial, Traffic};
 use super::etcd::*;
@@ -18,13 +18,13 @@ use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity
 use tonic::{Status, Streaming};
 use tonic_prost::ProstCodec;
 
-/// How long etcd may send nothing while a request waits for its answer, and how many checks that time is divided into.
-/// An answer may take any time, as long as bytes arrive.
+/// How long a request waits without receiving a byte. That time is divided into `TIMEOUT_CHECKS` intervals. A response
+/// may take any time, as long as bytes keep arriving.
 const PATIENCE: Duration = Duration::from_secs(4);
 const LOOKS: u32 = 8;
 /// How long it may take to connect to a member of etcd, TLS included.
 const CONNECT: Duration = Duration::from_secs(3);
-/// How often one request logs in again: others may be changing etcd's users at the same time.
+/// The maximum number of re-logins per request. Several may be needed while etcd's users are being changed.
 const LOGINS: u32 = 3;
 /// The largest message that is accepted, in bytes. etcd's own limit for a request is 1.5 MiB.
 const LARGEST: usize = 16 << 20;
@@ -38,30 +38,30 @@ pub struct Engine {
     /// Counts the bytes of the connection.
     pub traffic: Arc<Traffic>,
     grpc: Grpc<Channel>,
-    /// A user of etcd's authentication, and the file with the password.
+    /// The etcd user name, and the file that holds the password.
     user: Option<(String, PathBuf)>,
-    /// What the login returned, for later requests. `None` where etcd asks nobody to log in.
+    /// The auth token for later requests. `None` if no user is configured or etcd's authentication is disabled.
     token: Option<MetadataValue<Ascii>>,
 }
 
-/// A key's new value; `None`: deleted.
+/// A change to a key in etcd. `value` is `None` if the key was deleted.
 pub struct Seen {
     pub key: Vec<u8>,
     pub value: Option<Vec<u8>>,
     pub revision: i64,
 }
 
-/// A value to write, if nobody changed its key after revision `since` (0: if the key does not exist).
+/// A value to write only if its key was last modified at revision `since` (0: if the key does not exist).
 pub struct Put {
     pub key: Vec<u8>,
     pub value: Vec<u8>,
     pub since: i64,
 }
 
-/// The changes of a range, as they come.
+/// A stream of the changes to a range of keys.
 pub struct Watch {
     answers: Streaming<WatchResponse>,
-    /// The first changes of a revision whose other changes come with the next message.
+    /// The first changes of a revision whose remaining changes come in the next message.
     begun: Vec<Seen>,
 }
 
@@ -69,7 +69,7 @@ fn read(path: &Path) -> Result<Vec<u8>> {
     std::fs::read(path).map_err(|e| Fault::Refused(format!("{}: {e}", path.display())))
 }
 
-/// The end of the range of all keys that begin with this.
+/// Returns the `range_end` that selects all keys with this prefix.
 fn end_of(prefix: &[u8]) -> Vec<u8> {
     let mut end = prefix.to_vec();
     if let Some(last) = end.last_mut() {
@@ -79,12 +79,12 @@ fn end_of(prefix: &[u8]) -> Vec<u8> {
 }
 
 impl Engine {
-    /// Connects to the first of the configured members of etcd that answers.
+    /// Connects to the first reachable etcd member among the configured endpoints.
     pub async fn connect(config: &ClusterConfig) -> Result<Engine> {
         Self::connect_with(config, Names::ByThread).await
     }
 
-    /// Like `connect`. `names` says which thread looks up the names of hosts.
+    /// Like `connect`. `names` selects the thread that resolves host names.
     pub async fn connect_with(config: &ClusterConfig, names: Names) -> Result<Engine> {
         let mut last = Fault::CutOff("no endpoint".into());
         for endpoint in &config.endpoints {
@@ -105,7 +105,8 @@ impl Engine {
             .and_then(|endpoint| endpoint.tls_config(tls))
             .map_err(broken)?
             .connect_timeout(CONNECT);
-        // The limit includes TLS: a server that accepts the connection and then says nothing would block us for ever.
+        // The timeout includes the TLS handshake: a server that accepts the connection and then stays silent would
+        // block us forever.
         let silent = |_| Fault::CutOff(format!("{endpoint}: no answer in {} s", CONNECT.as_secs()));
         let traffic = Arc::default();
         let dial = Dial { names, traffic: Arc::clone(&traffic) };
@@ -115,7 +116,7 @@ impl Engine {
         let (endpoint, user) = (endpoint.to_owned(), config.user.clone());
         let mut engine = Engine { endpoint, traffic, grpc, user, token: None };
         engine.log_in().await?;
-        // Fails if etcd has no majority, or this host may not read there.
+        // This read fails if etcd has no quorum, or if this host lacks read permission.
         engine.get(config.prefix.as_bytes()).await?;
         Ok(engine)
     }
@@ -152,7 +153,7 @@ impl Engine {
         self.grpc.ready().await.map_err(|e| Fault::CutOff(root_of(&e)))
     }
 
-    /// Sends a request and returns the answer. Logs in again if the login has expired.
+    /// Sends a request and returns the response. Logs in again if the auth token has expired.
     async fn call<Q, A>(&mut self, path: &'static str, message: Q) -> Result<A>
     where
         Q: prost::Message + Clone + Send + Sync + 'static,
@@ -172,7 +173,7 @@ impl Engine {
         }
     }
 
-    /// Sends a request once. The outer error means that the connection failed, the inner one is etcd's answer.
+    /// Sends a request once. The outer error means that the connection failed; the inner one is an error from etcd.
     async fn ask<Q, A>(&mut self, path: &'static str, message: Q) -> Result<std::result::Result<A, Status>>
     where
         Q: prost::Message + Send + Sync + 'static,
@@ -188,7 +189,7 @@ impl Engine {
         patiently(&traffic, work).await
     }
 
-    /// All keys that begin with `prefix`, in the order of their last changes.
+    /// Reads all keys with this prefix, ordered by modification revision.
     pub async fn all(&mut self, prefix: &[u8]) -> Result<RangeResponse> {
         let request = RangeRequest {
             key: prefix.to_vec(),
@@ -208,8 +209,8 @@ impl Engine {
         Ok(!found.kvs.is_empty())
     }
 
-    /// At most `limit` keys that begin with `prefix`, from `from` on in the order of their names, as they were at
-    /// `revision`. Only keys that changed at revision `since` or later.
+    /// Reads up to `limit` keys with this prefix as of `revision`, in key order starting at `from`. Only includes keys
+    /// modified at revision `since` or later.
     pub async fn range(
         &mut self,
         (prefix, from): (&[u8], &[u8]),
@@ -228,19 +229,19 @@ impl Engine {
         self.call("/etcdserverpb.KV/Range", request).await
     }
 
-    /// One key as it was at a revision.
+    /// Reads one key as of a revision.
     pub async fn get_at(&mut self, key: &[u8], revision: i64) -> Result<Option<KeyValue>> {
         let request = RangeRequest { key: key.to_vec(), revision, ..RangeRequest::default() };
         let answer: RangeResponse = self.call("/etcdserverpb.KV/Range", request).await?;
         Ok(answer.kvs.into_iter().next())
     }
 
-    /// One key as it is now.
+    /// Reads the current value of one key.
     pub async fn get(&mut self, key: &[u8]) -> Result<Option<KeyValue>> {
         self.get_at(key, 0).await
     }
 
-    /// Writes a value, whatever the key has now.
+    /// Writes a value unconditionally.
     pub async fn put(&mut self, key: Vec<u8>, value: Vec<u8>) -> Result<()> {
         self.call::<_, Acknowledged>("/etcdserverpb.KV/Put", PutRequest { key, value }).await.map(drop)
     }
@@ -249,15 +250,15 @@ impl Engine {
         self.call::<_, Acknowledged>("/etcdserverpb.KV/DeleteRange", DeleteRequest { key }).await.map(drop)
     }
 
-    /// Discards past values from before a revision. [`Fault::Compacted`]: that has happened already.
+    /// Discards the history before a revision. Returns [`EtcdError::Compacted`] if that has already happened.
     pub async fn compact(&mut self, revision: i64) -> Result<()> {
         self.call::<_, Acknowledged>("/etcdserverpb.KV/Compact", CompactionRequest { revision })
             .await
             .map(drop)
     }
 
-    /// Writes all values, or none if somebody changed one of the keys meanwhile. Returns the new revision, or else what
-    /// etcd has under the first key.
+    /// Writes all values in one transaction, or none if any of the keys has changed. Returns the new revision, or on a
+    /// conflict the current value of the first key.
     pub async fn swap(&mut self, puts: Vec<Put>) -> Result<std::result::Result<i64, Option<KeyValue>>> {
         let first = puts.first().map(|put| put.key.clone()).unwrap_or_default();
         let step = |request| Step { request: Some(request) };
@@ -286,8 +287,8 @@ impl Engine {
         Ok(Err(there))
     }
 
-    /// The size of this member's database. `None`: only etcd's administrators may ask, as in versions 3.4.42 and later,
-    /// 3.5.28 to 3.5.31, and 3.6 before 3.6.12.
+    /// Returns the size of this member's database, or `None` if only etcd's administrators may query it, as in versions
+    /// 3.4.42 and later, 3.5.28 to 3.5.31, and 3.6 before 3.6.12.
     pub async fn status(&mut self) -> Result<Option<StatusResponse>> {
         match self.call("/etcdserverpb.Maintenance/Status", StatusRequest {}).await {
             Err(Fault::Refused(_)) => Ok(None),
@@ -295,13 +296,13 @@ impl Engine {
         }
     }
 
-    /// What changes below `prefix` from this revision on. etcd ends the watch when this member loses the others:
-    /// otherwise it would go on, and stay silent.
+    /// Watches the keys with this prefix, starting at revision `from`. The watch requires a leader, so etcd ends it
+    /// when this member is partitioned; otherwise it would silently stall.
     pub async fn watch(&mut self, prefix: &[u8], from: i64) -> Result<Watch> {
         let (key, range_end) = (prefix.to_vec(), end_of(prefix));
         let create = WatchCreate { key, range_end, start_revision: from, fragment: true };
         let order = WatchRequest { order: Some(WatchOrder::Create(create)) };
-        // etcd ends the watch when we end our half of the stream.
+        // Keep the request stream open: etcd ends the watch when it closes.
         let orders = tokio_stream::iter([order]).chain(tokio_stream::pending());
         let mut request = self.request(orders);
         request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
@@ -316,7 +317,7 @@ impl Engine {
 }
 
 impl Watch {
-    /// The next changes, in order. Those of one revision come together.
+    /// Returns the next changes, in order. The changes of one revision are never split across calls.
     pub async fn next(&mut self) -> Result<Vec<Seen>> {
         let message = self.answers.message().await.map_err(|status| fault(&status))?;
         let message = message.ok_or_else(|| Fault::CutOff("the watch ended".into()))?;
@@ -337,15 +338,15 @@ impl Watch {
     }
 }
 
-/// Changes in order, and beside them those of the last revision.
+/// Splits ordered changes into those before the last revision, and those of the last revision.
 fn without_last(mut seen: Vec<Seen>) -> (Vec<Seen>, Vec<Seen>) {
     let last = seen.last().map_or(0, |one| one.revision);
     let begun = seen.split_off(seen.partition_point(|one| one.revision < last));
     (seen, begun)
 }
 
-/// Waits for an answer as long as bytes arrive. The clock alone cannot decide: this thread may have been busy while the
-/// answer came.
+/// Waits for a response as long as bytes keep arriving. It counts idle intervals instead of elapsed time, because this
+/// thread may have been busy while the response arrived.
 async fn patiently<T>(traffic: &Traffic, answer: impl Future<Output = Result<T>>) -> Result<T> {
     let mut answer = std::pin::pin!(answer);
     let (mut heard, mut silent) = (traffic.heard(), 0);

@@ -1,7 +1,8 @@
-//! What a host does after a new epoch began (`token::cluster::epochs` explains epochs). It takes the epoch's secret
-//! from its record, and encrypts its own records anew. Then it does the same for values in etcd that are still under an
-//! earlier epoch. At the end it discards the earlier secrets. All this happens in small steps between other work. A
-//! host that is stopped in between begins again, and finds most of it done.
+//! Re-encryption after a new epoch (cluster key generation) has begun. `token::cluster::epochs` explains epochs.
+//!
+//! A host takes the epoch's secret from its record, and re-encrypts its local records. Then it does the same for values
+//! in etcd that still use an earlier epoch. Finally it discards the earlier secrets. All this happens in small steps
+//! between other work. A host that is interrupted starts over, and finds most of the work done.
 
 use super::engine::Engine;
 use super::membership::Membership;
@@ -19,19 +20,20 @@ use strongroom_token::cluster::epochs;
 use strongroom_token::store::{Mark, OutboxMark};
 use strongroom_token::{Access, Token};
 
-/// Records that are encrypted anew in one transaction.
+/// The number of records that are re-encrypted in one transaction.
 const BATCH: usize = 64;
-/// Values of etcd that are checked in one step.
+/// The number of etcd values that are checked in one step.
 const PAGE: i64 = 500;
-/// How long both epochs are valid at least, so that values under way when the new one began are accepted.
+/// The minimum time for which both epochs are valid, so that values in transit at the start of the new one are
+/// accepted.
 const GRACE: Duration = Duration::from_secs(3);
-/// The member that began the epoch is the first to go through etcd. Each further member waits this much longer, and
-/// then checks whether anything is left.
+/// The member that began the epoch scans etcd first. Each further member waits this much longer, and then checks
+/// whether anything is left.
 const TURN: Duration = Duration::from_secs(2);
-/// How often this host tries to begin an epoch while others are faster.
+/// The maximum number of attempts to begin an epoch when other hosts do so concurrently.
 const TRIES: usize = 16;
 
-/// How far this host is with the present epoch.
+/// This host's progress in moving to the current epoch.
 #[derive(Default)]
 pub struct Transition {
     epoch: u32,
@@ -40,10 +42,10 @@ pub struct Transition {
 
 #[derive(Default)]
 enum Step {
-    /// Going through the file: how far, and whether this pass found a record of an earlier epoch.
+    /// Scanning the token file: the position, and whether this pass has found a record of an earlier epoch.
     File { mark: Mark, found: bool },
-    /// Going through etcd: the pages that are left, when to start, what must be in etcd before, and whether this pass
-    /// found a value of an earlier epoch.
+    /// Scanning etcd: the remaining pages, when to start, which outbox entries must be sent first, and whether this
+    /// pass has found a value of an earlier epoch.
     Engine { pages: Pages, not_before: Instant, sent_before: OutboxMark, found: bool },
     #[default]
     Done,
@@ -54,7 +56,7 @@ impl Step {
         Step::File { mark: Mark::default(), found: false }
     }
 
-    /// Goes through etcd from the beginning, after this delay.
+    /// Starts a new scan of etcd after this delay.
     fn engine(host: &ThisHost<'_>, after: Duration) -> Result<Step> {
         let pages = Pages::of(host.member.places.records(), PAGE);
         let (not_before, sent_before) = (Instant::now() + after, host.member.store.outbox_mark()?);
@@ -63,7 +65,7 @@ impl Step {
 }
 
 impl Transition {
-    /// Takes the next step into a new epoch. Returns whether another one can follow at once.
+    /// Performs the next step of the transition. Returns whether another step can follow immediately.
     pub async fn step(
         &mut self,
         host: &mut ThisHost<'_>,
@@ -103,7 +105,7 @@ fn go_through_file(host: &ThisHost<'_>, mark: Mark, found: bool) -> Result<Step>
     }
 }
 
-/// How many members go through etcd before this one.
+/// The number of members that scan etcd before this one.
 fn members_before(member: &Membership<'_>) -> Result<u32> {
     let first = epochs::begun_by(&member.store)?;
     let members: Vec<Id> = member.signers.keys().copied().collect();
@@ -142,7 +144,7 @@ async fn go_through_etcd(
     })
 }
 
-/// Discards the earlier secrets, because everything here and in etcd is of the present epoch.
+/// Discards the earlier epochs' secrets, once all records here and in etcd use the current epoch.
 fn end_earlier(host: &mut ThisHost<'_>) -> Result<Step> {
     let gone = host.member.write(|change| {
         let gone = change.drop_epochs()?;
@@ -152,7 +154,7 @@ fn end_earlier(host: &mut ThisHost<'_>) -> Result<Step> {
         Ok(gone)
     })?;
     if gone.is_empty() {
-        // Meanwhile, a process that did not know the new epoch yet wrote a record here.
+        // In the meantime, a local process that did not know the new epoch yet has written a record.
         return Ok(Step::file());
     }
     host.member.store.refresh()?;
@@ -162,8 +164,8 @@ fn end_earlier(host: &mut ThisHost<'_>) -> Result<Step> {
     Ok(Step::Done)
 }
 
-/// Begins an epoch and returns its number. If `remove` names a member, removes it from the cluster first. If that is
-/// cut off in between, the same call again finishes it.
+/// Begins a new epoch and returns its number. If `remove` names a member, first removes it from the cluster. If this is
+/// interrupted, repeating the call completes it.
 pub fn rotate(
     token: &Token,
     config: &ClusterConfig,
@@ -179,8 +181,8 @@ pub fn rotate(
             token.remove_member(access, member)?;
             host.expel(member)?;
         }
-        // Sent before the epoch begins, whatever durability is configured: hosts that read of the epoch must know who
-        // is a member.
+        // Send these before the epoch begins, whatever durability is configured: hosts that see the new epoch must know
+        // the current members.
         host.send_members(&mut engine).await?;
         for _ in 0..TRIES {
             host.read_members(&mut engine).await?;
@@ -198,8 +200,8 @@ pub fn rotate(
                     token.keep_epoch(access, &host.member.store, &new)?;
                     return Ok(new.number);
                 }
-                // Another officer's epoch is there, and is read now. Or no member wrote the value: then it is
-                // overwritten.
+                // Another officer began an epoch first, which the next iteration reads. Or the value was not written by
+                // a member, and will be overwritten.
                 Err(there) => host.note_there(&key, new.row.record.header.id, there),
             }
         }

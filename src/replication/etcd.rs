@@ -1,6 +1,6 @@
-//! The part of etcd's API (version 3, `rpc.proto`) that is used here, as messages of Protocol Buffers.
+//! The Protocol Buffers messages for the subset of etcd's v3 API (`rpc.proto`) that Strongroom uses.
 //!
-//! Numbers are the tags of etcd's own files. What is not used is left out: unknown fields are skipped.
+//! The field tags are those of etcd's own definitions. Unused fields are omitted, since unknown fields are skipped.
 
 use prost::{Message, Oneof};
 
@@ -18,7 +18,7 @@ pub struct KeyValue {
     pub key: Vec<u8>,
     #[prost(int64, tag = "3")]
     pub mod_revision: i64,
-    /// How often the key was written since it was made.
+    /// The number of writes to the key since it was created.
     #[prost(int64, tag = "4")]
     pub version: i64,
     #[prost(bytes = "vec", tag = "5")]
@@ -43,7 +43,7 @@ pub struct RangeRequest {
     pub min_mod_revision: i64,
 }
 
-/// `sort_order`, `sort_target`: the order in which keys were written last.
+/// Values of `sort_order` and `sort_target` that sort keys by modification revision, oldest first.
 pub const ASCENDING: i32 = 1;
 pub const BY_REVISION: i32 = 3;
 
@@ -67,7 +67,7 @@ pub struct PutRequest {
     pub value: Vec<u8>,
 }
 
-/// The answer to puts, deletions and compactions.
+/// The response to a put, a delete or a compaction.
 #[derive(Clone, PartialEq, Message)]
 pub struct Acknowledged {
     #[prost(message, optional, tag = "1")]
@@ -86,7 +86,7 @@ pub struct CompactionRequest {
     pub revision: i64,
 }
 
-/// `result` is always EQUAL (0) here.
+/// A condition of a transaction. `result` is always EQUAL (0) here.
 #[derive(Clone, PartialEq, Message)]
 pub struct Compare {
     #[prost(int32, tag = "1")]
@@ -99,7 +99,7 @@ pub struct Compare {
     pub with: Option<CompareWith>,
 }
 
-/// `target`: compare with the revision of a key's last change.
+/// The value of `Compare::target` that compares a key's modification revision.
 pub const MODIFIED: i32 = 2;
 
 #[derive(Clone, PartialEq, Oneof)]
@@ -176,7 +176,7 @@ pub struct WatchCreate {
     pub range_end: Vec<u8>,
     #[prost(int64, tag = "3")]
     pub start_revision: i64,
-    /// Lets etcd divide an answer that is too long for one message.
+    /// Allows etcd to split a response that is too long for one message.
     #[prost(bool, tag = "8")]
     pub fragment: bool,
 }
@@ -191,7 +191,7 @@ pub struct WatchResponse {
     pub compact_revision: i64,
     #[prost(string, tag = "6")]
     pub cancel_reason: String,
-    /// The answer goes on in the next message.
+    /// The response continues in the next message.
     #[prost(bool, tag = "7")]
     pub fragment: bool,
     #[prost(message, repeated, tag = "11")]
@@ -226,12 +226,12 @@ pub struct AuthenticateResponse {
 #[derive(Clone, Copy, PartialEq, Message)]
 pub struct StatusRequest {}
 
-/// Sizes in bytes.
+/// The size and quota of a member's database, in bytes.
 #[derive(Clone, Copy, PartialEq, Message)]
 pub struct StatusResponse {
     #[prost(int64, tag = "3")]
     pub size: i64,
-    /// 0: etcd's default, or a version before 3.6, which does not say it. Negative: no limit.
+    /// Zero means etcd's default, or a version before 3.6, which does not report it. A negative value means no limit.
     #[prost(int64, tag = "12")]
     pub quota: i64,
 }

@@ -1,22 +1,23 @@
-//! What each of etcd's errors means for a host. The words decide, as in etcd's own client (`rpctypes`): some versions
-//! of etcd give the same error under another gRPC code.
+//! Classifies etcd's errors. They are matched by message text, as in etcd's own client (`rpctypes`), because versions
+//! of etcd use different gRPC codes for the same error.
 //!
-//! To add one: a row. An error without a row is judged by its code, and never blamed on the record that was sent.
+//! To add an error, add a row to `ERROR_CLASSES`. An error without a row is classified by its code, and is never
+//! attributed to the record that was sent.
 
 use tonic::{Code, Status};
 
-/// Why etcd did not do something. Its text is a sentence for people.
+/// The reason why an etcd request failed. It displays as a human-readable sentence.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// etcd cannot be reached, or has no majority.
+    /// etcd is unreachable, or has no quorum.
     CutOff(String),
-    /// etcd refuses whatever is asked: this host has no permission, or etcd has no room left.
+    /// etcd rejects all such requests: this host lacks permission, or etcd is out of space.
     Refused(String),
-    /// etcd refuses this request, which is too large or makes no sense.
+    /// etcd rejects this particular request, because it is too large or invalid.
     Unfit(String),
-    /// The answer is longer than this host accepts at once: ask for less.
+    /// The response exceeds this host's message size limit. Request fewer keys.
     TooMuch,
-    /// etcd no longer has the revision that was asked for: read everything again.
+    /// etcd no longer has the requested revision. A full resync is needed.
     Compacted,
 }
 
@@ -33,26 +34,26 @@ impl std::fmt::Display for Fault {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Meaning {
-    /// The request's records do not fit. Others do.
+    /// This request's records are too large or too many. Other requests can succeed.
     Record,
-    /// The answer is longer than this host takes at once.
+    /// The response exceeds this host's message size limit.
     LongAnswer,
-    /// etcd does not have the revision that was asked for.
+    /// etcd does not have the requested revision.
     Revision,
-    /// The login is over, or was never made: log in, and ask again.
+    /// The auth token is missing or has expired. Log in and retry.
     LogIn,
-    /// etcd asks nobody to log in.
+    /// etcd's authentication is disabled.
     NoLogin,
-    /// It passes by itself. Another member of etcd may do better meanwhile.
+    /// A transient error. Another etcd member may work in the meantime.
     Passes,
-    /// Somebody has to change something: at etcd, or in this host's configuration.
+    /// An operator must fix something, in etcd or in this host's configuration.
     Operator,
 }
 
 const MEANINGS: [(&str, Meaning); 22] = [
     ("request is too large", Meaning::Record),
     ("too many operations in txn request", Meaning::Record),
-    // gRPC's own limit, which lies above etcd's.
+    // gRPC's own size limit, which is higher than etcd's.
     ("received message larger than max", Meaning::Record),
     ("required revision has been compacted", Meaning::Revision),
     ("required revision is a future revision", Meaning::Revision),
@@ -91,7 +92,7 @@ fn of_code(code: Code) -> Meaning {
     }
 }
 
-/// The error as callers get it, after another login did not help.
+/// Converts a gRPC status into the error for callers, after any re-login has failed to help.
 pub fn fault(status: &Status) -> Fault {
     let why = || status.message().to_owned();
     match meaning(status) {
@@ -107,7 +108,7 @@ pub fn fault(status: &Status) -> Fault {
 mod tests {
     use super::*;
 
-    /// As etcd sends them: code and words. Some codes differ between its versions.
+    /// The codes and messages are those that etcd sends. Some codes differ between its versions.
     #[test]
     fn only_what_is_about_a_record_is_blamed_on_it() {
         let meaning = |code, words: &str| meaning(&Status::new(code, words));

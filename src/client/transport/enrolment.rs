@@ -1,7 +1,8 @@
-//! How a machine becomes a client of a token: an officer's command prints a line, and the machine turns it into an identity.
+//! Client enrolment. An officer's command prints a one-line invitation, which the new client machine exchanges for its
+//! identity (key and certificate).
 //!
-//! The line has a code and the public key of the host that printed it. Only this host takes the code, so two hosts cannot both
-//! accept it.
+//! The invitation contains a one-time code and the public key of the host that issued it. Only that host accepts the
+//! code, so it cannot be redeemed at two hosts.
 
 use crate::admin::{Connection, Unreached};
 use crate::transport::dial::Dialer;
@@ -12,20 +13,20 @@ use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use std::fmt;
 use strongroom_model::config::{Address, MOST_HOSTS, RemoteSlot};
 
-/// The secret of a line.
+/// The one-time secret of an invitation.
 pub type Code = [u8; 16];
 
-/// The name of the one request that a machine without a certificate may make. Its fields are `code` and `key`. The answer is the
-/// certificate and the public keys of all hosts.
+/// The name of the only request that a client without a certificate may send. Its fields are `code` and `key`. The
+/// response contains the certificate and the public keys of all hosts.
 pub const ENROLL: &str = "enroll";
 
-/// Written as `HOST:PORT,HOST:PORT/SLOT/SECRET`.
+/// An invitation to enrol. Its text form is `HOST:PORT,HOST:PORT/SLOT/SECRET`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Invitation {
     pub hosts: Vec<Address>,
     pub slot: u64,
     pub code: Code,
-    /// The key of the host that takes the code.
+    /// The public key of the host that accepts the code.
     pub host: PublicKey,
 }
 
@@ -38,7 +39,7 @@ impl fmt::Display for Invitation {
 }
 
 impl Invitation {
-    /// `None` for a line that is none, or was cut.
+    /// Parses the text form. Returns `None` if it is malformed or truncated.
     pub fn parse(line: &str) -> Option<Invitation> {
         let [hosts, slot, secret] = line.split('/').collect::<Vec<_>>()[..] else { return None };
         let hosts: Vec<Address> = hosts.split(',').map(Address::tls).collect::<Option<_>>()?;
@@ -53,8 +54,8 @@ impl Invitation {
         })
     }
 
-    /// Makes a key, and gets its certificate. `Refused(PinIncorrect)` if the line was used or replaced, and
-    /// `Refused(PinExpired)` if it is too old.
+    /// Generates a key pair and obtains its certificate. Fails with `Refused(PinIncorrect)` if the invitation was
+    /// already used or was replaced, and with `Refused(PinExpired)` if it has expired.
     pub fn accept(&self) -> Result<Identity, Unreached> {
         let (key, public) = identity::new_key()?;
         let dialer = self.dialer();
@@ -66,7 +67,7 @@ impl Invitation {
                     let (certificate, hosts) = answer.map_err(Unreached::Refused)?;
                     return Ok(Identity { key, certificate, hosts });
                 }
-                // The cluster's other hosts have other keys.
+                // Expected: only the issuing host's key is pinned, and the cluster's other hosts have different keys.
                 Err(Unreached::NoService(error)) if place > 0 && Distrust::of(&error).is_some() => {}
                 Err(why) => failure = why,
             }
@@ -74,10 +75,10 @@ impl Invitation {
         Err(failure)
     }
 
-    /// Checks that a Strongroom host answers at this address. It does not send the code.
+    /// Checks that a Strongroom host responds at this address, without sending the code.
     pub fn probe(&self, address: &Address) -> std::io::Result<()> {
         match Connection::greet(&self.dialer(), address, |_| Ok(())) {
-            // The cluster's other hosts have other keys.
+            // An unknown host key is not an error here: the cluster's other hosts have different keys.
             Err(Unreached::NoService(error))
                 if !matches!(Distrust::of(&error), Some(Distrust::UnknownHost)) =>
             {

@@ -1,5 +1,5 @@
-//! The file of a client that is enrolled (`service_identity`), in PEM: its private key, its certificate, and the public keys of
-//! the token's hosts.
+//! The identity file of an enrolled client (`service_identity`). It is in PEM format, and holds the client's private
+//! key, its certificate, and the pinned public keys of the token's hosts.
 
 use crate::transport::tls::{self, PublicKey};
 use base64::Engine;
@@ -13,13 +13,14 @@ use std::path::{Path, PathBuf};
 
 #[derive(Clone, PartialEq, Eq)]
 pub struct Identity {
-    /// PKCS#8.
+    /// The private key, as PKCS#8 DER.
     pub(crate) key: Vec<u8>,
     pub(crate) certificate: Vec<u8>,
     pub hosts: Vec<PublicKey>,
 }
 
-/// What this process has read, the oldest first. It has no lock, which a forked child might find held.
+/// An append-only list of the identities that this process has read, oldest first. It is lock-free, because a forked
+/// child could inherit a lock in the locked state.
 static READ: OnceBox<Read> = OnceBox::new();
 
 struct Read {
@@ -29,8 +30,8 @@ struct Read {
 }
 
 impl Identity {
-    /// What the file has now, or else what it had when this process or its parent last read it. Servers start as root, and
-    /// their workers cannot read the file, even if they call C_Initialize again.
+    /// Reads the identity file. If that fails, returns what this process or its parent last read from it: servers start
+    /// as root, and their workers cannot read the file, even if they call C_Initialize again.
     pub(crate) fn latest(path: &Path) -> Result<Identity> {
         let (mut end, mut last) = (&READ, None);
         while let Some(read) = end.get() {
@@ -41,7 +42,7 @@ impl Identity {
         if last != Some(&identity) {
             let mut new =
                 Box::new(Read { path: path.into(), identity: identity.clone(), next: OnceBox::new() });
-            // Another thread may have been faster.
+            // Another thread may have appended an entry in the meantime.
             while let Err(back) = end.set(new) {
                 (new, end) = (back, end.get().map_or(end, |other| &other.next));
             }
@@ -49,7 +50,7 @@ impl Identity {
         Ok(identity)
     }
 
-    /// The error names the file. Its kind is `InvalidInput`.
+    /// Reads an identity file. Errors have the kind `InvalidInput`, and name the file.
     pub fn read(path: &Path) -> Result<Identity> {
         let read = std::fs::read(path).and_then(|text| {
             Identity::parse(&text).ok_or_else(|| Error::other("it is not as `strongroom enroll` wrote it"))
@@ -71,7 +72,7 @@ impl Identity {
         (!identity.hosts.is_empty() && identity.signing_key().is_ok()).then_some(identity)
     }
 
-    /// The file's content.
+    /// Encodes the identity as the content of its PEM file.
     pub fn text(&self) -> String {
         let mut text =
             "# This client of Strongroom, and the hosts that it believes. Keep it secret.\n".to_owned();
@@ -95,7 +96,8 @@ fn section(tag: &str, der: &[u8]) -> String {
     format!("-----BEGIN {tag}-----\n{lines}-----END {tag}-----\n")
 }
 
-/// A new Ed25519 key: its PKCS#8 in the form that OpenSSL reads (RFC 8410 §7), and its public half.
+/// Generates an Ed25519 key pair. Returns the private key as PKCS#8 in the form that OpenSSL reads (RFC 8410 §7), and
+/// the public key.
 pub(crate) fn new_key() -> Result<(Vec<u8>, PublicKey)> {
     const BEFORE_SEED: [u8; 16] =
         [0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20];

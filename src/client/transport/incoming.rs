@@ -1,20 +1,20 @@
-//! The bytes that come in over a connection, by any protocol. Messages that arrive together are read together.
+//! The receive buffer of a connection, for any protocol. Messages that arrive together are read in one system call.
 //!
-//! The other side is a stranger. A length that it announces takes no memory before as many bytes came, and a message for
-//! which there is no memory ends no process.
+//! The peer is untrusted. The buffer grows only as data arrives, not to the length that the peer announces, and running
+//! out of memory for a message does not abort the process.
 
 use std::io::{self, ErrorKind, Read};
 use strongroom_base::RoomFor;
 
-/// What a connection without a call keeps.
+/// The buffer size of an idle connection, in bytes.
 const USUAL: usize = 4 << 10;
-/// A busy connection keeps this much, so that it does not ask for memory again and again.
+/// A buffer of up to this size is kept between messages, to avoid repeated allocations.
 pub const KEPT: usize = 64 << 10;
 
 pub struct Incoming {
     room_for: RoomFor,
     buffer: Vec<u8>,
-    /// Where the next message begins, and where the bytes end that came so far.
+    /// The offset of the next message. `end` is the offset after the last byte received.
     begin: usize,
     end: usize,
 }
@@ -24,13 +24,13 @@ impl Incoming {
         Incoming { room_for, buffer: Vec::new(), begin: 0, end: 0 }
     }
 
-    /// What came since the last message that was taken.
+    /// The bytes that have been received but not consumed yet.
     pub fn here(&self) -> &[u8] {
         &self.buffer[self.begin..self.end]
     }
 
-    /// Reads until so many bytes are here. `false`: the other side hung up between two messages. `OutOfMemory`: they can
-    /// still be skipped.
+    /// Reads until `length` bytes are buffered. Returns `false` if the peer closed the connection between two messages.
+    /// After `OutOfMemory`, the bytes can still be skipped.
     pub fn wait_for(&mut self, mut from: impl Read, length: usize) -> io::Result<bool> {
         while self.here().len() < length {
             if self.end == self.buffer.len() {
@@ -47,9 +47,11 @@ impl Incoming {
         Ok(true)
     }
 
-    /// Reads a message of this length. `false`: it is longer than `most`, or than there is memory, and was thrown away. The
-    /// other side writes all of it before it reads the answer, so the connection cannot end here: that would be a signal
-    /// (SIGPIPE), which ends most programs.
+    /// Reads a whole message of this length. Returns `false` if it exceeds `max_length` or the available memory, and
+    /// was discarded.
+    ///
+    /// The peer writes the whole message before it reads the response. Closing the connection here would therefore
+    /// raise SIGPIPE in the peer, which kills most programs.
     pub fn wait_for_whole(&mut self, mut from: impl Read, length: usize, most: usize) -> io::Result<bool> {
         let came = match length <= most {
             true => self.wait_for(&mut from, length),
@@ -64,14 +66,14 @@ impl Incoming {
         }
     }
 
-    /// The next message, which must be here.
+    /// Consumes and returns the next `length` bytes, which must already be buffered.
     pub fn take(&mut self, length: usize) -> &[u8] {
         let start = self.begin;
         self.begin += length;
         &self.buffer[start..self.begin]
     }
 
-    /// Reads the next message, and throws it away.
+    /// Reads and discards the next `length` bytes.
     pub fn skip(&mut self, mut from: impl Read, mut length: usize) -> io::Result<()> {
         while length > 0 {
             if !self.wait_for(&mut from, 1)? {
@@ -85,7 +87,7 @@ impl Incoming {
         Ok(())
     }
 
-    /// Wipes the messages that were taken: they may have a PIN or a key.
+    /// Zeroizes the consumed messages, which may contain a PIN or a key, and shrinks a large buffer.
     pub fn forget(&mut self) {
         self.move_up();
         if self.buffer.len() > KEPT && self.end <= USUAL {
@@ -101,7 +103,7 @@ impl Incoming {
         (self.begin, self.end) = (0, rest);
     }
 
-    /// Doubles the buffer, if nothing else makes room.
+    /// Frees space by compacting the buffer, or else grows it to at most twice its size.
     fn make_room(&mut self, wanted: usize) -> io::Result<()> {
         if self.begin > 0 {
             self.move_up();
@@ -120,7 +122,7 @@ impl Incoming {
 mod tests {
     use super::*;
 
-    /// Hands out its bytes in pieces of the given length.
+    /// A reader that returns its bytes in chunks of the given length.
     struct Pieces<'a>(&'a [u8], usize);
 
     impl Read for Pieces<'_> {

@@ -1,11 +1,11 @@
-//! Connections to a service, whichever protocol they carry.
+//! The transport layer: connections to a service, independent of the protocol that they carry.
 //!
 //! | module | purpose |
 //! |---|---|
 //! | `resolver`, `dial`, `socket`, `stream` | name resolution, connecting, and the connected stream |
 //! | `tls`, `identity`, `enrolment` | mutual TLS with pinned keys |
-//! | `alive`, `waiting`, `polling` | health probes and timeouts |
-//! | `incoming` | buffers received messages |
+//! | `health`, `waiting`, `polling` | health checks, busy-polling and timeouts |
+//! | `incoming` | the receive buffer |
 
 pub mod alive;
 pub(crate) mod dial;

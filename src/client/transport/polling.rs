@@ -1,7 +1,7 @@
-//! Waits for sockets until a deadline, and connects to several addresses at once without a thread.
+//! Waits for sockets until a deadline, and connects to several addresses in parallel without threads.
 //!
-//! A signal restarts a socket's own timeout (signal(7)), so a program with an interval timer would never reach it. The waits here
-//! go by the clock.
+//! A signal restarts a socket's own timeout (signal(7)), so in a program with an interval timer it would never expire.
+//! The waits here use absolute deadlines instead.
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 /// The head start of each address over the next one: the "Connection Attempt Delay" of RFC 8305 §5.
 const ATTEMPT_DELAY: Duration = Duration::from_millis(200);
 
-/// Returns whether one of the sockets is ready. Checks at least once, even after the deadline.
+/// Waits until one of the sockets is ready, and returns whether one is. Polls at least once, even after the deadline.
 fn poll_until(sockets: &mut [PollFd<'_>], deadline: Option<Instant>) -> Result<bool> {
     loop {
         let left = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));

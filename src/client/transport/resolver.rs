@@ -10,7 +10,7 @@ use std::sync::{Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
 use strongroom_base::lock::locked;
 
-/// A lookup that takes longer to fail suggests that DNS is down.
+/// A lookup that takes longer than this to fail suggests that DNS is down.
 #[cfg(unix)]
 const SLOW_LOOKUP: Duration = Duration::from_millis(500);
 
@@ -22,23 +22,24 @@ pub type WithShortTimeout = fn(&mut dyn FnMut());
 
 static WITH_SHORT_TIMEOUT: OnceLock<WithShortTimeout> = OnceLock::new();
 
-/// Installs the way to shorten a lookup, which needs unsafe code. Without it, all lookups have the system's timeout.
+/// Installs the wrapper that shortens a lookup's timeout, which needs unsafe code. Without it, all lookups use the
+/// system's timeout.
 pub fn set_short_timeout(wrapper: WithShortTimeout) {
     let _ = WITH_SHORT_TIMEOUT.set(wrapper);
 }
 
-/// How much a call depends on a lookup.
+/// How urgently a call needs a DNS lookup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Need {
     /// No other host can serve the call.
     Urgent,
-    /// Another host can.
+    /// Another host can serve the call.
     #[cfg_attr(windows, allow(dead_code))]
     Optional,
 }
 
 impl Need {
-    /// The least time between a lookup that took `cost` and the next one.
+    /// The minimum time between a lookup that took `cost` and the next one.
     fn interval(self, cost: Duration) -> Duration {
         match self {
             Need::Urgent => (cost * 30).clamp(Duration::from_secs(1), Duration::from_secs(30)),
@@ -51,11 +52,11 @@ impl Need {
 pub(crate) struct Name {
     /// `HOST:PORT`.
     host: String,
-    /// In the order in which to try them.
+    /// The cached addresses, in the order in which to try them.
     addresses: Vec<SocketAddr>,
     /// When the last lookup ended, and how long it took.
     last_lookup: Option<(Instant, Duration)>,
-    /// Why it failed.
+    /// The error of the last lookup, if it failed.
     error: Option<String>,
     /// [`prefetch`] has tried this name, or skipped it because DNS was down.
     #[cfg(unix)]
@@ -68,7 +69,8 @@ impl Name {
             && self.last_lookup.is_none_or(|(ended, cost)| ended.elapsed() >= need.interval(cost))
     }
 
-    /// Takes the result of a lookup. New addresses come first, since the old ones have failed. Returns whether there are any.
+    /// Stores the result of a lookup. New addresses come first, since the old ones have failed. Returns whether there
+    /// are new ones.
     fn update(&mut self, found: Result<Vec<SocketAddr>>) -> bool {
         self.error = found.as_ref().err().map(Error::to_string);
         let Some(found) = found.ok().filter(|found| !found.is_empty()) else { return false };
@@ -116,7 +118,7 @@ fn look_up(host: &str, is_short: bool) -> Result<Vec<SocketAddr>> {
     found
 }
 
-/// Resolves these names once in a process, before it can chroot. Stops when a lookup fails slowly.
+/// Resolves these names once per process, before it can chroot. Stops after a lookup that fails slowly.
 #[cfg(unix)]
 pub(crate) fn prefetch<'a>(hosts: impl Iterator<Item = &'a str>) {
     let mut is_dns_down = false;
@@ -164,7 +166,7 @@ pub(crate) fn is_due(host: &str, need: Need) -> bool {
 pub(crate) fn refresh(host: &str, need: Need) -> bool {
     let claim = |name: &mut Name| {
         let is_due = name.is_due(need);
-        // Other threads go on with the cached addresses meanwhile.
+        // Other threads keep using the cached addresses in the meantime.
         if is_due && !name.addresses.is_empty() {
             name.last_lookup = Some((Instant::now(), Duration::from_secs(1)));
         }
@@ -182,12 +184,12 @@ fn resolve(host: &str, is_short: bool) -> bool {
     })
 }
 
-/// This address has answered, so it is tried first from now on.
+/// Moves an address that has responded to the front of the list.
 pub(crate) fn promote(host: &str, address: SocketAddr) {
     with_name(host, |name| name.addresses.sort_by_key(|other| *other != address));
 }
 
-/// This address has failed, so it is tried last from now on.
+/// Moves an address that has failed to the end of the list.
 pub(crate) fn demote(host: &str, address: SocketAddr) {
     with_name(host, |name| name.addresses.sort_by_key(|other| *other == address));
 }

@@ -13,12 +13,12 @@ use std::io::{Error, ErrorKind, Read, Result, Write};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// An idle connection shows a sign of life this often, so that no firewall forgets it.
+/// The idle time before TCP keepalives, which keep firewalls from dropping the connection.
 const KEEPALIVE: Duration = Duration::from_secs(15);
-/// A connection ends when the other machine has acknowledged nothing for so long.
+/// A connection is closed when sent data has remained unacknowledged for this long.
 const UNACKNOWLEDGED: Duration = Duration::from_secs(20);
 
-/// SIGPIPE would end most programs.
+/// Flags for `send` that suppress SIGPIPE, which would kill most programs.
 pub(crate) const QUIETLY: SendFlags = cfg_select! { unix => SendFlags::NOSIGNAL, _ => SendFlags::empty() };
 
 pub struct Stream {
@@ -26,15 +26,15 @@ pub struct Stream {
     tls: Option<Box<Connection>>,
 }
 
-/// The socket below TLS.
+/// The socket underneath TLS, with its timeouts.
 struct Wire {
     socket: Arc<Socket>,
     patience: Patience,
-    /// What decides whether to wait on, when the socket's timeout is over. `None`: the wait ends.
+    /// Decides whether to keep waiting when the socket's timeout expires. With `None`, the wait fails.
     watch: Option<Watch>,
-    /// From then on, nothing is read.
+    /// Reads and writes fail after this time.
     deadline: Option<Instant>,
-    /// When the service was last heard from, if `watch` has given up on it.
+    /// The time of the last data from the service, if a health check has failed.
     #[cfg_attr(windows, allow(dead_code))]
     silent_since: Option<Instant>,
 }
@@ -42,8 +42,8 @@ struct Wire {
 impl Wire {
     /// Runs one read or write, which needs the socket to be ready for `events`.
     ///
-    /// Normally that is a single blocking system call, limited by the socket's timeout. A signal would restart this timeout, so
-    /// after a signal, and when there is a deadline, the wait goes by the clock.
+    /// Normally that is a single blocking system call, limited by the socket's timeout. A signal would restart that
+    /// timeout, so after a signal, or when there is a deadline, this polls until an absolute time instead.
     fn patiently(
         &mut self,
         events: PollFlags,
@@ -79,14 +79,14 @@ impl Wire {
         }
     }
 
-    /// When a wait that began at `since` ends, for a health probe or for good.
+    /// Returns when a wait that began at `since` must end: at the next health check or at the deadline.
     fn end_of_wait(&self, since: Option<Instant>) -> Option<Instant> {
         let probe = since.zip(self.watch.as_ref()).map(|(since, watch)| since + watch.silence());
         probe.into_iter().chain(self.deadline).min()
     }
 }
 
-/// Whether a socket's timeout is over.
+/// Whether the error means that the socket's timeout expired.
 fn is_silence(error: &Error) -> bool {
     error.kind() == ErrorKind::WouldBlock
 }
@@ -114,12 +114,12 @@ impl Stream {
         Stream { wire: Wire { socket, patience, watch: None, deadline: None, silent_since: None }, tls: None }
     }
 
-    /// Others may shut the socket down, or ask whether it is open.
+    /// The underlying socket. It is shared so that other code can shut it down, or check whether it is open.
     pub fn socket(&self) -> &Arc<Socket> {
         &self.wire.socket
     }
 
-    /// From now on, a wait lasts for as long as the service shows a sign of life.
+    /// Enables health checks: reads and writes then wait as long as the service passes them.
     pub(crate) fn watch(&mut self, watch: Watch) -> Result<()> {
         self.time_out_after(Some(watch.silence()))?;
         self.wire.watch = Some(watch);
@@ -131,28 +131,28 @@ impl Stream {
         self.wire.watch.as_ref()?.peer()
     }
 
-    /// When the service was last heard from, if a read or write failed because it hangs.
+    /// The time of the last data from the service, if a read or write failed because the service hangs.
     #[cfg(unix)]
     pub(crate) fn silent_since(&self) -> Option<Instant> {
         self.wire.silent_since
     }
 
-    /// Sets how long the service has for a sign of life.
+    /// Sets the timeout of this stream's health checks.
     pub(crate) fn allow(&mut self, answer: Duration) {
         if let Some(watch) = &mut self.wire.watch {
             watch.answer = answer;
         }
     }
 
-    /// All that is read and written until the next call of this may take so long together. `None`: as long as it needs.
+    /// Limits the total time of all reads and writes until this is called again. `None` removes the limit.
     pub fn limit(&mut self, time: Option<Duration>) -> Result<()> {
         self.limit_to(time.map(|time| Instant::now() + time))
     }
 
-    /// As [`Stream::limit`], with a deadline.
+    /// Like [`Stream::set_time_limit`], but with an absolute deadline.
     pub(crate) fn limit_to(&mut self, deadline: Option<Instant>) -> Result<()> {
         self.wire.deadline = deadline;
-        // To a socket, a timeout of zero means none.
+        // A socket timeout of zero would mean no timeout.
         let time =
             deadline.map(|at| at.saturating_duration_since(Instant::now()).max(Duration::from_millis(1)));
         if self.wire.watch.is_none() { self.time_out_after(time) } else { Ok(()) }
@@ -160,11 +160,11 @@ impl Stream {
 
     fn time_out_after(&self, time: Option<Duration>) -> Result<()> {
         self.socket().set_read_timeout(time)?;
-        // A write of Windows that timed out cannot go on.
+        // On Windows, a write cannot be resumed after it has timed out.
         self.socket().set_write_timeout(if cfg!(windows) { Some(UNACKNOWLEDGED) } else { time })
     }
 
-    /// The client's half of the TLS handshake.
+    /// Performs the TLS handshake as the client.
     pub(crate) fn connect_tls(&mut self, tls: ClientConnection) -> Result<()> {
         self.shake_hands(tls.into()).map_err(|error| {
             match error.get_ref().and_then(|inner| inner.downcast_ref()) {
@@ -174,7 +174,7 @@ impl Stream {
         })
     }
 
-    /// The service's end of a connection whose TLS handshake is over. The socket blocks from now on.
+    /// Wraps a server-side connection whose TLS handshake is complete, and switches the socket to blocking mode.
     pub fn accepted(socket: impl Into<Socket>, tls: ServerConnection) -> Result<Stream> {
         let stream = Stream { tls: Some(Box::new(tls.into())), ..Stream::plain(socket) };
         stream.socket().set_nonblocking(false)?;
@@ -199,7 +199,7 @@ impl Stream {
         Ok(())
     }
 
-    /// The certificate whose key the other end proved.
+    /// The peer's certificate, whose private key it proved to have in the handshake.
     pub fn certificate(&self) -> Option<&[u8]> {
         self.tls.as_ref()?.peer_certificates()?.first().map(|certificate| &certificate[..])
     }
@@ -210,7 +210,7 @@ impl Read for Stream {
         let Some(tls) = &mut self.tls else { return self.wire.read(to) };
         loop {
             if tls.wants_read() {
-                // Each message says how long it is, so TLS need not mark the end.
+                // Messages are length-prefixed, so truncation is detected without TLS's `close_notify`.
                 if tls.read_tls(&mut self.wire)? == 0 {
                     return Ok(0);
                 }

@@ -1,8 +1,8 @@
-//! What both ends of a TLS connection agree on, and how a client knows its hosts.
+//! The TLS parameters that client and service share, and the client's verification of hosts.
 //!
-//! Both ends have Ed25519 keys and speak TLS 1.3 without resumption. No authority stands between them: a client has the
-//! public keys of the token's hosts, and the token has the certificate of each client. An authority's key would have to be on
-//! every host, and a removed host would keep it.
+//! Both ends have Ed25519 keys and use TLS 1.3 without resumption. Mutual TLS uses pinned keys, not a CA: a client has
+//! the public keys of the token's hosts, and the token has the certificate of each client. A CA's key would have to be
+//! on every host, and a removed host would keep it.
 
 use crate::transport::identity::Identity;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -20,7 +20,7 @@ use std::sync::Arc;
 /// An Ed25519 public key.
 pub type PublicKey = [u8; 32];
 
-/// What stands before such a key in its SubjectPublicKeyInfo (RFC 8410 §4).
+/// The DER bytes that precede an Ed25519 key in its SubjectPublicKeyInfo (RFC 8410 §4).
 const BEFORE_KEY: [u8; 12] = [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00];
 
 pub fn key_info(key: &PublicKey) -> Vec<u8> {
@@ -31,12 +31,12 @@ pub(crate) fn key_in(info: &[u8]) -> Option<PublicKey> {
     info.strip_prefix(&BEFORE_KEY)?.try_into().ok()
 }
 
-/// The name that a client asks for in the handshake. Each token of a service has its own key and clients.
+/// The server name (SNI) that selects a slot. Each token of a service has a separate key and separate clients.
 fn name_of_slot(slot: u64) -> String {
     format!("slot-{slot}")
 }
 
-/// The slot that a client asks for.
+/// Parses the slot ID from a server name (SNI).
 pub fn slot_named(name: &str) -> Option<u64> {
     name.strip_prefix("slot-")?.parse().ok()
 }
@@ -48,7 +48,7 @@ pub fn provider() -> Arc<CryptoProvider> {
 
 pub const SCHEME: SignatureScheme = SignatureScheme::ED25519;
 
-/// Checks that the other end has the key of its certificate.
+/// Verifies the peer's handshake signature with the key in its certificate.
 pub fn verify(
     message: &[u8],
     certificate: &CertificateDer<'_>,
@@ -58,7 +58,8 @@ pub fn verify(
     rustls::crypto::verify_tls13_signature(message, certificate, signature, &algorithms)
 }
 
-/// A connection to one of these hosts. Without an identity, it is good for an enrolment only.
+/// Creates a TLS client connection that trusts only these host keys. Without an identity, it can only be used for
+/// enrolment.
 pub(crate) fn client(
     hosts: &[PublicKey],
     identity: Option<&Identity>,
@@ -78,10 +79,10 @@ pub(crate) fn client(
     ClientConnection::new(Arc::new(config), name).map_err(io::Error::other)
 }
 
-/// Why one end does not accept the other.
+/// The reason why TLS authentication failed, at either end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Distrust {
-    /// The host has none of the keys that the client knows.
+    /// The host's key is not one of the client's pinned keys.
     UnknownHost,
     /// The token has no client with this certificate.
     UnknownClient,
@@ -91,7 +92,7 @@ pub enum Distrust {
 }
 
 impl Distrust {
-    /// The reason in the error of a connection, if it is one of these.
+    /// Extracts the authentication failure from a connection error, if it is one.
     pub fn of(error: &io::Error) -> Option<Distrust> {
         error.get_ref()?.downcast_ref().copied()
     }
@@ -110,7 +111,7 @@ impl std::fmt::Display for Distrust {
     }
 }
 
-/// An error of TLS as the error of a connection.
+/// Converts a TLS error into an I/O error.
 pub(crate) fn failure(error: &Error) -> io::Error {
     let distrust = match error {
         Error::InvalidCertificate(_) => Distrust::UnknownHost,
@@ -122,7 +123,8 @@ pub(crate) fn failure(error: &Error) -> io::Error {
     io::Error::new(ErrorKind::PermissionDenied, distrust)
 }
 
-/// Accepts these keys, under any name and date: a client's clock and a host's name may be anything.
+/// Accepts certificates with these pinned keys. Names and validity dates are ignored, because host names and the
+/// client's clock are arbitrary.
 #[derive(Debug)]
 struct KnownHosts(Vec<PublicKey>);
 

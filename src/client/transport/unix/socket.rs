@@ -1,4 +1,4 @@
-//! A service's Unix socket.
+//! Connects to a service's Unix socket, and checks which account listens on it.
 
 use nix::unistd::User;
 use rustix::io::Errno;
@@ -9,11 +9,11 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// A connection to a socket. To connect, to read and to write fail with `WouldBlock` when nothing moved for so long.
+/// Connects to a Unix socket. Connecting, reading and writing fail with `WouldBlock` after `timeout` without progress.
 pub fn open(path: &Path, patience: Duration) -> Result<UnixStream> {
     let socket = socket_with(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
     let (address, deadline) = (SocketAddrUnix::new(path)?, Instant::now() + patience);
-    // It blocks while the listener's backlog is full. A signal must not restart the timeout.
+    // `connect` blocks while the listener's backlog is full. A signal must not restart the timeout.
     loop {
         let left = deadline.saturating_duration_since(Instant::now());
         if left.is_zero() {
@@ -30,8 +30,8 @@ pub fn open(path: &Path, patience: Duration) -> Result<UnixStream> {
     Ok(socket.into())
 }
 
-/// Checks the account that the service runs as (`service_account`). Whoever can write to the socket's folder can put a socket of
-/// their own in its place, and would get the PINs of programs that connect. The kind of the error is `Other`.
+/// Checks that the service runs as the expected account (`service_account`). Anyone who can write to the socket's
+/// directory could replace the socket, and would receive the PINs of programs that connect. The error kind is `Other`.
 pub(crate) fn is_of(stream: &UnixStream, wanted: &str) -> Result<()> {
     let listens = socket_peercred(stream)?.uid.as_raw();
     // systemd opens the sockets of the services that it starts, as root.
@@ -41,7 +41,7 @@ pub(crate) fn is_of(stream: &UnixStream, wanted: &str) -> Result<()> {
     Err(Error::other(format!("account {listens} listens there, and service_account is {wanted:?}")))
 }
 
-/// The number of an account of this host, from its name or number.
+/// Resolves a local account's name or number to its UID.
 fn number(account: &str) -> Option<u32> {
     let named = || Some(User::from_name(account).ok()??.uid.as_raw());
     account.parse().ok().or_else(named)

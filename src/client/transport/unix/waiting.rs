@@ -1,8 +1,7 @@
-//! Waits for the other side of a socket.
+//! Socket reads with adaptive busy-polling.
 //!
-//! A processor that has nothing to do takes longer to wake up than most calls take. So a thread looks for the answer for a
-//! moment before it sleeps, as long as that pays. Where others need the processors, it seldom does, and the thread sleeps at
-//! once.
+//! An idle CPU takes longer to wake up than most calls take. So a thread spins briefly for the response before it
+//! blocks, as long as spinning succeeds. On a loaded machine it rarely does, and the thread then blocks immediately.
 
 use rustix::io::Errno;
 use rustix::net::{RecvFlags, recv};
@@ -10,16 +9,16 @@ use std::io::Result;
 use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
-/// How long a thread looks: about as long as it takes to sleep and to wake up.
+/// How long a thread spins: about the cost of sleeping and waking up.
 const MOMENT: Duration = Duration::from_micros(40);
-/// After so many failures the pauses grow no longer: a thread looks once in 2^10 waits.
+/// The cap on the backoff exponent. At the cap, a thread spins once in 2^10 reads.
 const MOST_FAILURES: u32 = 10;
 
-/// How well it went on this connection lately.
+/// Tracks how often spinning has recently succeeded on one connection.
 #[derive(Default)]
 pub struct Patience {
     failures: u32,
-    /// How many waits are still without a look.
+    /// The number of reads that will block without spinning first.
     pause: u32,
 }
 
@@ -49,7 +48,7 @@ impl Patience {
         looks
     }
 
-    /// A failure weighs as much as two successes.
+    /// Records whether spinning succeeded. A failure weighs as much as two successes.
     fn learn(&mut self, paid: bool) {
         match paid {
             true => self.failures = self.failures.saturating_sub(1),

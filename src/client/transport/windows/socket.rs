@@ -1,4 +1,4 @@
-//! Windows reaches tokens on other hosts only.
+//! Stubs for Unix sockets, which are not supported on Windows. It can only use tokens on other hosts.
 
 use std::io::{Error, ErrorKind, Result};
 use std::net::TcpStream;

@@ -1,4 +1,4 @@
-//! Waits for the other side of a socket, on Windows.
+//! Socket reads with a timeout, on Windows.
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use socket2::Socket;
@@ -8,7 +8,8 @@ use std::io::{ErrorKind, Read, Result};
 pub struct Patience {}
 
 impl Patience {
-    /// Reads from a socket. `WouldBlock` when its timeout is over. A read of Windows that times out may lose data, so none does.
+    /// Reads from a socket, or returns `WouldBlock` when its timeout expires. It polls first, because on Windows a read
+    /// that times out may lose data.
     pub fn read(&mut self, mut socket: &Socket, to: &mut [u8]) -> Result<usize> {
         let timeout = socket.read_timeout()?.and_then(|timeout| Timespec::try_from(timeout).ok());
         match poll(&mut [PollFd::new(socket, PollFlags::IN)], timeout.as_ref())? {
