@@ -18,8 +18,8 @@ pub enum Stream {
 }
 
 impl Stream {
-    /// Begins at `block`. `MechanismParamInvalid` for one that the counter does not reach, and for other lengths of
-    /// nonces.
+    /// Starts the key stream at `block`. Returns `MechanismParamInvalid` if the counter cannot reach it, or for an
+    /// unsupported nonce length.
     pub fn new(key: &[u8], nonce: &[u8], block: u64) -> Result<Stream> {
         let wrong = Error::MechanismParamInvalid;
         let key = key.try_into().map_err(|_| Error::KeySizeRange)?;

@@ -23,7 +23,7 @@ pub fn integer(bytes: &[u8]) -> Vec<u8> {
     number(bytes).and_then(|number| number.to_der()).unwrap_or_default()
 }
 
-/// A number from big-endian bytes; none at all are zero.
+/// Converts big-endian bytes to an unsigned integer. An empty slice is zero.
 pub(super) fn number(bytes: &[u8]) -> der::Result<UintRef<'_>> {
     UintRef::new(if bytes.is_empty() { &[0] } else { bytes })
 }
@@ -34,7 +34,7 @@ pub(super) fn digits(number: UintRef<'_>) -> &[u8] {
     if bytes == [0] { &[] } else { bytes }
 }
 
-/// The DER of a value with secrets.
+/// Encodes a value that contains secrets into a buffer that is wiped on drop.
 pub(super) fn secret(value: &impl Encode) -> der::Result<Secret> {
     let mut bytes = Secret::zeroed(usize::try_from(value.encoded_len()?)?);
     value.encode_to_slice(&mut bytes)?;

@@ -15,8 +15,8 @@ pub fn hkdf_sha256(salt: &[u8], key: &[u8], info: &[u8], length: usize) -> Secre
     out
 }
 
-/// Both halves of HKDF. Without a salt, as many zeros as the hash is long take its place. `KeySizeRange` for more than
-/// 255 times the hash's length.
+/// HKDF extract and expand. An absent salt is a hash-length string of zeros. Returns `KeySizeRange` for more than 255
+/// times the hash's length.
 pub fn hkdf(hash: Hash, salt: Option<&[u8]>, input: &[u8], info: &[u8], length: usize) -> Result<Secret> {
     #[cfg(feature = "aws-lc")]
     if let Some(derived) = super::aws_lc::kdf::hkdf(hash, salt.unwrap_or_default(), input, info, length) {
@@ -25,7 +25,7 @@ pub fn hkdf(hash: Hash, salt: Option<&[u8]>, input: &[u8], info: &[u8], length: 
     hkdf_expand(&Hmac::new(hash, &hkdf_extract(hash, salt, input)), info, length)
 }
 
-/// HKDF's first half (extract): a key as long as the hash. Without a salt, as many zeros take its place.
+/// HKDF-Extract: returns a key as long as the hash. An absent salt is a hash-length string of zeros.
 pub fn hkdf_extract(hash: Hash, salt: Option<&[u8]>, input: &[u8]) -> Secret {
     let mut out = Secret::zeroed(hash.length());
     // HMAC fills a short key with zeros by itself.
@@ -35,8 +35,8 @@ pub fn hkdf_extract(hash: Hash, salt: Option<&[u8]>, input: &[u8]) -> Secret {
     out
 }
 
-/// HKDF's second half (expand), under an HMAC that is keyed with the result of the first. `KeySizeRange` for more than
-/// 255 times the hash's length.
+/// HKDF-Expand, with an HMAC keyed by the extracted key. Returns `KeySizeRange` for more than 255 times the hash's
+/// length.
 pub fn hkdf_expand(keyed: &Hmac, info: &[u8], length: usize) -> Result<Secret> {
     let mut out = Secret::zeroed(length);
     let mut block = Secret::default();
@@ -73,7 +73,7 @@ pub fn pbkdf2(hash: Hash, password: &[u8], salt: &[u8], iterations: u32, length:
     Ok(out)
 }
 
-/// How to make a key from the secret that two parties agree on.
+/// The KDF that is applied to the shared secret of a key agreement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Agreement {
     /// [`x963`].
@@ -102,7 +102,7 @@ pub fn one_step(hash: Hash, shared: &[u8], info: &[u8], length: usize) -> Secret
     counted(hash, length, [None, Some(shared), Some(info)])
 }
 
-/// Digests of these pieces; the counter takes the place of `None`.
+/// Concatenates digests of `pieces` with an increasing counter, which is inserted in place of `None`.
 fn counted(hash: Hash, length: usize, pieces: [Option<&[u8]>; 3]) -> Secret {
     let mut out = Secret::zeroed(length);
     let mut block = Secret::zeroed(hash.length());

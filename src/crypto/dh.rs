@@ -1,6 +1,6 @@
-//! Diffie-Hellman in the groups of RFC 7919 and RFC 3526 of 2048 bits and more. Their prime p is safe: q = (p - 1) / 2
-//! is a prime too, and 2 generates the subgroup of that order. Other groups are refused, because nobody can tell
-//! cheaply that they are safe: they may have small subgroups, or primes made to be broken.
+//! Diffie-Hellman in the RFC 7919 and RFC 3526 groups of 2048 bits and more. Their prime p is safe: q = (p - 1) / 2 is
+//! also prime, and 2 generates the subgroup of order q. Other groups are rejected because they cannot be validated
+//! cheaply: they may have small subgroups or trapdoored primes.
 
 pub mod groups;
 #[cfg(test)]
@@ -32,7 +32,7 @@ impl Group {
         self.0.len()
     }
 
-    /// A new private key of exactly so many bits (PKCS #3 §7.1), fewer than the prime has.
+    /// Generates a private key of exactly `bits` bits (PKCS #3 §7.1), which must be fewer than the prime has.
     pub fn generate(&self, bits: usize) -> Result<Secret> {
         let mut private = Secret::random(bits.div_ceil(8))?;
         let highest = (bits - 1) % 8;
@@ -66,7 +66,7 @@ impl Group {
         power::power(digits(peer), private, &self.0)
     }
 
-    /// The digits of a number that is above `low` and below p - 1.
+    /// Returns the number without leading zeros, if it is above `low` and below p - 1.
     fn in_range<'a>(&self, number: &'a [u8], low: u8) -> Option<&'a [u8]> {
         let number = digits(number);
         // p ends in ones: p - 1 differs from it in the last bit only.

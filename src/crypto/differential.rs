@@ -1,5 +1,5 @@
-//! Compares both implementations: each accepts what the other makes, and both refuse the same bad input. The edge cases
-//! are here; `storm` has the random ones.
+//! Differential tests of the AWS-LC and portable backends: each accepts the other's output, and both reject the same
+//! bad input. The edge cases are here, and the random cases in `randomized`.
 
 mod storm;
 

@@ -1,6 +1,6 @@
-//! Short Weierstrass curves: one type over the implementation that is faster for each curve
-//! (secp256k1 is portable in every build; the rest follow the build). RustCrypto has no brainpoolP320r1 and no
-//! brainpoolP512r1, so a build without AWS-LC is without them.
+//! ECDSA and ECDH keys on short Weierstrass curves, dispatching to the faster backend for each curve. secp256k1 always
+//! uses the portable backend, and the other curves the build's default. RustCrypto has no brainpoolP320r1 or
+//! brainpoolP512r1, so a build without AWS-LC lacks them.
 
 use super::{Secret, portable};
 use strongroom_base::error::Result;
@@ -117,7 +117,7 @@ pub enum PublicKey {
 }
 
 impl PrivateKey {
-    /// A new random key: its scalar, [`Curve::field_length`] bytes.
+    /// Generates a random private scalar of [`Curve::field_length`] bytes.
     pub fn generate(curve: Curve) -> Result<Secret> {
         match curve {
             Curve::Secp256k1 => portable::ec::PrivateKey::generate(curve),
@@ -125,7 +125,7 @@ impl PrivateKey {
         }
     }
 
-    /// `scalar` may be shorter or have leading zeros; out of 1..n is `AttributeValueInvalid`.
+    /// Parses a private scalar, which may be short or have leading zeros. Returns `AttributeValueInvalid` outside 1..n.
     pub fn new(curve: Curve, scalar: &[u8]) -> Result<Self> {
         Ok(match curve {
             Curve::Secp256k1 => Self::Portable(portable::ec::PrivateKey::new(curve, scalar)?),
@@ -161,7 +161,8 @@ impl PrivateKey {
 }
 
 impl PublicKey {
-    /// `point` uncompressed or compressed; not on the curve or infinity is `AttributeValueInvalid`.
+    /// Parses a compressed or uncompressed point. Returns `AttributeValueInvalid` if it is not on the curve, or is
+    /// infinity.
     pub fn new(curve: Curve, point: &[u8]) -> Result<Self> {
         Ok(match curve {
             Curve::Secp256k1 => Self::Portable(portable::ec::PublicKey::new(curve, point)?),
@@ -169,7 +170,7 @@ impl PublicKey {
         })
     }
 
-    /// Uncompressed.
+    /// Returns the uncompressed point.
     pub fn point(&self) -> Vec<u8> {
         match self {
             Self::Chosen(key) => key.point(),
@@ -177,7 +178,8 @@ impl PublicKey {
         }
     }
 
-    /// `SignatureInvalid`, or `SignatureLenRange` when not 2 * field_length bytes.
+    /// Verifies an ECDSA signature. Fails with `SignatureInvalid`, or `SignatureLenRange` if it is not `2 *
+    /// field_length` bytes.
     pub fn verify(&self, prehash: &[u8], signature: &[u8]) -> Result<()> {
         match self {
             Self::Chosen(key) => key.verify(prehash, signature),

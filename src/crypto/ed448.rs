@@ -51,8 +51,8 @@ impl PrivateKey {
 }
 
 impl PublicKey {
-    /// From a point of the curve. `AttributeValueInvalid` for other bytes, and for a point of small order: anybody can
-    /// make signatures that it verifies.
+    /// Parses a public key. Returns `AttributeValueInvalid` if it is not a point on the curve, or has small order,
+    /// which would let anyone forge signatures.
     pub fn new(public: &[u8]) -> Result<Self> {
         let public: &[u8; LENGTH] = public.try_into().map_err(|_| Error::AttributeValueInvalid)?;
         if !is_canonical(public) {
@@ -63,7 +63,7 @@ impl PublicKey {
         if bool::from(of_small_order) { Err(Error::AttributeValueInvalid) } else { Ok(Self(key)) }
     }
 
-    /// `SignatureInvalid`, or `SignatureLenRange`.
+    /// Verifies a signature. Fails with `SignatureInvalid` or `SignatureLenRange`.
     pub fn verify_as(&self, scheme: &EdScheme, message: &[u8], signature: &[u8]) -> Result<()> {
         let signature: &[u8; SIGNATURE] = signature.try_into().map_err(|_| Error::SignatureLenRange)?;
         if !signature.first_chunk().is_some_and(is_canonical) {

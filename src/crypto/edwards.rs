@@ -1,4 +1,4 @@
-//! EdDSA (RFC 8032): one type over Ed25519, whose implementation the build chooses, and Ed448.
+//! EdDSA keys (RFC 8032): common types for Ed25519, whose backend the build selects, and Ed448.
 
 use super::ec::says;
 use super::{EdScheme, Secret, ed448, ed25519};
@@ -99,7 +99,7 @@ impl PrivateKey {
 }
 
 impl PublicKey {
-    /// A point of the curve that is not of small order, else `AttributeValueInvalid`.
+    /// Parses a public key. Returns `AttributeValueInvalid` unless it is a point on the curve and not of small order.
     pub fn new(curve: Edwards, public: &[u8]) -> Result<Self> {
         match curve {
             Edwards::Ed25519 => ed25519::PublicKey::new(public).map(Self::Ed25519),
@@ -107,7 +107,7 @@ impl PublicKey {
         }
     }
 
-    /// `SignatureInvalid`, or `SignatureLenRange`.
+    /// Verifies a signature. Fails with `SignatureInvalid` or `SignatureLenRange`.
     pub fn verify_as(&self, scheme: &EdScheme, message: &[u8], signature: &[u8]) -> Result<()> {
         match self {
             Self::Ed25519(key) => key.verify_as(scheme, message, signature),

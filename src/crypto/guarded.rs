@@ -1,12 +1,12 @@
-//! Memory for secrets: locked against swapping and left out of core dumps where the kernel allows,
-//! wiped when it is given back.
+//! Memory for secrets: locked against swapping and excluded from core dumps where the kernel allows, and wiped when
+//! freed.
 //!
-//! Small blocks come out of 64 KiB chunks by size class and are used again; larger ones are mappings
-//! of their own. A limit on locked memory (RLIMIT_MEMLOCK) or a lack of mappings never makes it fail:
-//! the memory is then only wiped. To know what is guarded, read `/proc/PID/smaps` (flags `lo`, `dd`).
+//! Small blocks come from 64 KiB chunks by size class and are reused; larger ones get a separate mapping. Hitting
+//! RLIMIT_MEMLOCK or the mapping limit never causes a failure: the memory is then only wiped. To see what is guarded,
+//! read `/proc/PID/smaps` (flags `lo`, `dd`).
 //!
-//! [`heap`] wipes every `Vec` and `Box` that is freed, so `Zeroizing` is needed only for a secret on the stack, such as an
-//! array.
+//! [`heap`] wipes every `Vec` and `Box` that is freed, so `Zeroizing` is needed only for a secret on the stack, such as
+//! an array.
 #![allow(unsafe_code)]
 
 pub mod heap;
@@ -39,7 +39,7 @@ pub struct Block {
     origin: Origin,
 }
 
-// SAFETY: a block owns its memory alone, like a `Box<[u8]>`.
+// SAFETY: a block exclusively owns its memory, like a `Box<[u8]>`.
 unsafe impl Send for Block {}
 // SAFETY: as above; shared references only read.
 unsafe impl Sync for Block {}
@@ -47,8 +47,8 @@ unsafe impl Sync for Block {}
 pub struct Arena {
     /// Free blocks of each class, as addresses.
     free: [Vec<usize>; CLASSES],
-    /// Where each mapping begins, and its length, in this order. A list and no map: the nodes of a map would lie among
-    /// blocks that are freed later, and keep their pages.
+    /// The start and length of each mapping, sorted by address. Not a map, whose nodes would be scattered among blocks
+    /// that are freed later, and would pin their pages.
     mapped: Vec<(usize, usize)>,
 }
 
@@ -83,7 +83,7 @@ pub fn fork_guard() -> ForkGuard {
     ForkGuard { _heap: heap::fork_guard(), _arena: arena }
 }
 
-/// Locks in a forked child what its parent had locked: a child does not inherit that (mlock(2)).
+/// Calls mlock again in a forked child, which does not inherit its parent's memory locks (mlock(2)).
 pub fn lock_again() {
     for (start, length) in &locked(&ARENA).mapped {
         // SAFETY: a mapping of ours, which stays as it is.
@@ -96,7 +96,7 @@ fn class(size: usize) -> (usize, usize) {
     (capacity.trailing_zeros() as usize - SMALLEST.trailing_zeros() as usize, capacity)
 }
 
-/// New pages, locked and undumped if the kernel lets us.
+/// Maps new pages, locked and excluded from core dumps if the kernel allows.
 fn map(length: usize) -> Option<NonNull<u8>> {
     let (protection, flags) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
     // SAFETY: an anonymous mapping at an address of the kernel's choice; the advice touches it alone.
@@ -147,7 +147,7 @@ impl Block {
     }
 
     fn layout(size: usize) -> Layout {
-        // A size that a slice can have is a size that a layout of bytes can have.
+        // Any valid slice length is a valid size for a byte layout.
         Layout::array::<u8>(size).unwrap_or(Layout::new::<u8>())
     }
 
@@ -160,7 +160,7 @@ impl Block {
 
     pub fn bytes_mut(&mut self, length: usize) -> &mut [u8] {
         let length = length.min(self.capacity);
-        // SAFETY: as above, and borrowed alone.
+        // SAFETY: as above, and borrowed exclusively.
         unsafe { std::slice::from_raw_parts_mut(self.start.as_ptr(), length) }
     }
 }
@@ -174,10 +174,10 @@ impl Drop for Block {
             Origin::Chunk => locked(&ARENA).free[class(capacity).0].push(self.start.as_ptr() as usize),
             Origin::Mapping => {
                 locked(&ARENA).remove(self.start);
-                // SAFETY: mapped with this length, given back once.
+                // SAFETY: mapped with this length, and unmapped once.
                 let _ = unsafe { libc::munmap(self.start.as_ptr().cast(), capacity) };
             }
-            // SAFETY: allocated with this layout, given back once.
+            // SAFETY: allocated with this layout, and freed once.
             Origin::Heap => unsafe { dealloc(self.start.as_ptr(), Self::layout(capacity)) },
         }
     }
@@ -221,7 +221,7 @@ pub(crate) mod tests {
         for size in [1, 100_000] {
             let block = Block::new(size);
             let is_locked = || flags(block.start.as_ptr() as usize).contains(" lo");
-            // The machine may allow less.
+            // RLIMIT_MEMLOCK may have prevented the locking.
             if is_locked() {
                 // SAFETY: the block's own pages, or a chunk's first.
                 unsafe { libc::munlock(block.start.as_ptr().cast(), size) };

@@ -1,4 +1,4 @@
-//! Memory for secrets on Windows: all memory is wiped when it is given back. It is neither locked nor left out of dumps.
+//! Memory for secrets on Windows. All memory is wiped when freed, but it is neither locked nor excluded from dumps.
 #![allow(unsafe_code)]
 
 /// A zeroed block, which the heap wipes.
@@ -29,7 +29,7 @@ pub mod heap {
     #[global_allocator]
     static HEAP: Heap = Heap;
 
-    /// The system's heap. It has no `realloc` of its own, so a block that moves is wiped, too.
+    /// A wrapper around the system allocator. It uses the default `realloc`, so a block that moves is also wiped.
     struct Heap;
 
     // SAFETY: every block comes from `System`, and goes back to it with the same layout.
@@ -48,7 +48,7 @@ pub mod heap {
         }
     }
 
-    /// Whether there is memory for so many bytes. `HostMemory` if not.
+    /// Returns `HostMemory` if `length` bytes cannot be allocated.
     pub fn room_for(length: usize) -> Result<()> {
         let layout = Layout::array::<u8>(length.max(1)).map_err(|_| Error::HostMemory)?;
         // SAFETY: the size is not zero. Nothing is written to the block, so it goes back unwiped.

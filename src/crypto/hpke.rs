@@ -18,19 +18,19 @@ pub fn key_pair() -> Result<(Secret, [u8; 32])> {
     Ok(key_pair_of(&Secret::random(32)?))
 }
 
-/// The key pair that follows from 32 random bytes.
+/// Derives a key pair from a 32-byte seed.
 pub fn key_pair_of(seed: &Secret) -> (Secret, [u8; 32]) {
     let (private, public) = Scheme::derive_keypair(seed);
     (Secret::from(&private.to_bytes()[..]), public.to_bytes().into())
 }
 
-/// The public half of a private key.
+/// Returns the public key of a private key.
 pub fn public_of(private: &Secret) -> Result<[u8; 32]> {
     let private = Private::from_bytes(private).map_err(|_| Error::EncryptedDataInvalid)?;
     Ok(Scheme::sk_to_pk(&private).to_bytes().into())
 }
 
-/// Encapsulated key (32 bytes) followed by the ciphertext of `plain`.
+/// Encrypts `plain` to a public key. Returns the encapsulated key (32 bytes) followed by the ciphertext.
 pub fn seal(public: &[u8; 32], info: &[u8], aad: &[u8], plain: &[u8]) -> Result<Vec<u8>> {
     let failed = |e| Error::GeneralError.because(e);
     let public = Public::from_bytes(public).map_err(failed)?;
@@ -40,7 +40,7 @@ pub fn seal(public: &[u8; 32], info: &[u8], aad: &[u8], plain: &[u8]) -> Result<
     Ok([&encapsulated.to_bytes()[..], &sealed].concat())
 }
 
-/// The plaintext, or `Error::EncryptedDataInvalid`.
+/// Decrypts the output of `seal`, or returns `Error::EncryptedDataInvalid`.
 pub fn open(private: &Secret, info: &[u8], aad: &[u8], sealed: &[u8]) -> Result<Secret> {
     let failed = |_| Error::EncryptedDataInvalid;
     let private = Private::from_bytes(private).map_err(failed)?;

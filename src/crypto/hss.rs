@@ -1,6 +1,6 @@
-//! Verifies HSS signatures (RFC 8554, SP 800-208) over LMS trees of height 5 and 10, with SHA-256 and 32 bytes. The
-//! crate `lms-signature` verifies single trees, and has no higher ones; how trees sign each other (§6) is here. Signing
-//! is not here: a signer must never return to an earlier state, but copies, backups and clusters of a token would.
+//! HSS signature verification (RFC 8554, SP 800-208) for LMS trees of height 5 and 10, with SHA-256 and 32 bytes. The
+//! crate `lms-signature` verifies single trees up to that height; the hierarchy (§6) is implemented here. Signing is
+//! not supported: a signer must never reuse state, but copies, backups and clusters of a token would.
 
 use lms_signature::lms::{LmsMode, LmsSha256M32H5, LmsSha256M32H10, Signature, VerifyingKey};
 use lms_signature::ots::{LmsOtsSha256N32W1, LmsOtsSha256N32W2, LmsOtsSha256N32W4, LmsOtsSha256N32W8};
@@ -13,7 +13,7 @@ pub const PUBLIC: usize = 4 + TREE;
 /// RFC 8554 §6.
 const MOST_LEVELS: u32 = 8;
 
-/// Takes the public key of a tree, a message and a signature.
+/// Verifies an LMS signature, given the tree's public key, the message and the signature.
 type Check = fn(&[u8], &[u8], &[u8]) -> bool;
 
 fn check<Mode: LmsMode>(public: &[u8], message: &[u8], signature: &[u8]) -> bool {
@@ -23,7 +23,7 @@ fn check<Mode: LmsMode>(public: &[u8], message: &[u8], signature: &[u8]) -> bool
         .is_some_and(|(public, signature)| public.verify(message, &signature).is_ok())
 }
 
-/// For a tree, by the numbers of its types: the function that verifies its signatures, and their length in bytes.
+/// Returns the verifier and the signature length in bytes for an LMS and LM-OTS type.
 fn tree(lms_type: u32, lmots_type: u32) -> Option<(Check, usize)> {
     macro_rules! with {
         ($mode:ident) => {
@@ -95,7 +95,7 @@ fn of(public: &[u8]) -> Result<(Check, usize)> {
     types.and_then(|(lms, lmots)| tree(lms, lmots)).ok_or(Error::SignatureInvalid)
 }
 
-/// A signature by the tree of this public key, and what follows it.
+/// Splits off the leading LMS signature for this public key, and returns it with the remaining bytes.
 fn cut<'a>(public: &[u8], signature: &'a [u8]) -> Result<(&'a [u8], &'a [u8])> {
     signature.split_at_checked(of(public)?.1).ok_or(Error::SignatureLenRange)
 }

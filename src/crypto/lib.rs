@@ -1,14 +1,13 @@
-//! Primitives, and the only room that names a crypto library.
+//! Cryptographic primitives. This is the only crate of the token that uses a crypto library directly.
 //!
-//! Two implementations have the same interface. `portable` (RustCrypto) is always compiled; `aws_lc` (feature `aws-lc`,
-//! default) is used where it was measured faster and constant-time. Each family is a module of the same name and the
-//! same public signatures in both, and the lines below choose: one algorithm has one implementation in a given build.
-//! The tests in `differential.rs` check that both agree.
+//! Two backends have the same interface. `portable` (RustCrypto) is always compiled; `aws_lc` (feature `aws-lc`,
+//! default) is used where it was measured to be faster and constant-time. Each algorithm family has a module with the
+//! same name and public signatures in both, and the re-exports below select one per build. The tests in
+//! `differential.rs` check that they agree.
 //!
-//! Conventions of the interface: integers are big-endian bytes; lengths are in bytes; an output slice has exactly the
-//! documented length (the caller guarantees it; a wrong one is [`Error::GeneralError`](strongroom_base::error::Error), never a
-//! panic); secrets are returned as [`Secret`]; keys are `Send + Sync`, and many threads can use one at once without a
-//! lock of ours.
+//! Conventions: integers are big-endian bytes, and lengths are in bytes. An output slice has exactly the documented
+//! length; a wrong one is [`Error::GeneralError`](strongroom_base::error::Error), never a panic. Secrets are returned
+//! as [`Secret`]. Keys are `Send + Sync`, and many threads can use one at once without additional locking.
 
 // AWS-LC's FIPS module has the same functions. The `fips` build uses it under the default crate's name.
 #[cfg(feature = "fips")]

@@ -1,14 +1,14 @@
-//! The memory that a container or a service may have (cgroup v2, `memory.max`).
+//! Reads the memory limit of the container or service (cgroup v2, `memory.max`).
 //!
-//! The kernel grants memory beyond such a limit, and ends the process as soon as it is written. So an allocation that succeeds
-//! says nothing there, and whoever needs much asks here first.
+//! The kernel overcommits beyond this limit, and kills the process when the memory is written. A successful allocation
+//! therefore proves nothing, and code that needs much memory checks here first.
 
 use std::fs::read_to_string;
 use std::path::{Path, PathBuf};
 
 const ALL: &str = "/sys/fs/cgroup";
 
-/// The groups that this process is in, from its own up. In a container, the highest one that it sees has the limit.
+/// Returns this process's cgroup and its ancestors. In a container, the topmost visible one has the limit.
 fn groups() -> Vec<PathBuf> {
     let own = read_to_string("/proc/self/cgroup").unwrap_or_default();
     let own = own.lines().find_map(|line| line.strip_prefix("0::/")).unwrap_or_default();
@@ -26,15 +26,15 @@ pub fn most() -> Option<u64> {
     groups().iter().filter_map(|group| number(group, "memory.max")).chain(older).min()
 }
 
-/// How many bytes may still be written, at most. `None`: there is no limit.
+/// Returns an upper bound on the bytes that can still be used, or `None` if there is no limit.
 pub fn left() -> Option<u64> {
     let host = rustix::system::sysinfo();
     let swap = host.freeswap as u64 * u64::from(host.mem_unit);
     groups().iter().filter_map(|group| left_in(group, swap)).min()
 }
 
-/// What a group may still take: its limit without what it uses, but for copies of files, which the kernel drops when it needs
-/// room; and its part of the free swap space.
+/// Returns the memory available to a cgroup: its limit minus its usage, not counting reclaimable caches, plus its share
+/// of free swap.
 fn left_in(group: &Path, swap: u64) -> Option<u64> {
     let (most, used) = (number(group, "memory.max")?, number(group, "memory.current")?);
     let all = read_to_string(group.join("memory.stat")).ok()?;

@@ -1,5 +1,5 @@
-//! ML-DSA (FIPS 204). The build chooses the implementation of keys. The message representative is made here, in parts,
-//! and is the same in every build.
+//! ML-DSA (FIPS 204). The build selects the backend for keys. The message representative is computed incrementally
+//! here, the same way in every build.
 
 use super::Secret;
 use super::prehash::PreHash;
@@ -69,7 +69,7 @@ pub(super) fn key_hash(public: &[u8]) -> [u8; 64] {
     Message(state).finish()
 }
 
-/// A message representative that is being made (Algorithm 7, step 6).
+/// The incremental computation of a message representative (Algorithm 7, step 6).
 #[derive(Clone)]
 pub struct Message(Shake256);
 
@@ -95,7 +95,7 @@ impl Message {
     }
 }
 
-/// What message representatives depend on, besides the message: the hash of the public key.
+/// The parameter set and the hash of the public key, from which message representatives are computed.
 struct Facts {
     set: Set,
     key_hash: [u8; 64],
@@ -118,14 +118,15 @@ impl Facts {
     }
 }
 
-/// Makes the representatives of messages for a key. Both halves have these methods.
+/// Defines the methods that compute message representatives, for both private and public keys.
 macro_rules! messages {
     () => {
         pub fn set(&self) -> Set {
             self.facts.set
         }
 
-        /// Begins a message that is signed as it is; `MechanismParamInvalid` for a context over [`LONGEST_CONTEXT`].
+        /// Starts a pure (not pre-hashed) message. Returns `MechanismParamInvalid` for a context over
+        /// [`MAX_CONTEXT_LENGTH`].
         pub fn message(&self, context: &[u8]) -> Result<Message> {
             self.facts.message(context)
         }
@@ -151,7 +152,7 @@ impl PrivateKey {
         Self::new(set, lattice::PrivateKey::from_seed(set, seed)?)
     }
 
-    /// From the expanded key. `AttributeValueInvalid` if its parts do not belong together.
+    /// Parses an expanded key. Returns `AttributeValueInvalid` if its components are inconsistent.
     pub fn from_expanded(set: Set, expanded: &[u8]) -> Result<Self> {
         Self::new(set, lattice::PrivateKey::from_expanded(set, expanded)?)
     }
@@ -184,12 +185,13 @@ pub struct PublicKey {
 impl PublicKey {
     messages!();
 
-    /// [`Set::public_length`] bytes (each such string is a key), else `AttributeValueInvalid`.
+    /// Parses a public key. Any string of [`Set::public_length`] bytes is valid; another length is
+    /// `AttributeValueInvalid`.
     pub fn new(set: Set, public: &[u8]) -> Result<Self> {
         Ok(Self { facts: Facts::new(set, public), key: lattice::PublicKey::new(set, public)? })
     }
 
-    /// `SignatureInvalid`, or `SignatureLenRange`.
+    /// Verifies a signature. Fails with `SignatureInvalid` or `SignatureLenRange`.
     pub fn verify(&self, what: &Representative, signature: &[u8]) -> Result<()> {
         if signature.len() != self.set().signature_length() {
             return Err(Error::SignatureLenRange);

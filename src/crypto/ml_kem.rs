@@ -44,7 +44,7 @@ impl Set {
         }
     }
 
-    /// The encapsulation key that stands in a decapsulation key of the right length.
+    /// Returns the encapsulation key embedded in a decapsulation key, which must have the right length.
     pub fn public_of(self, expanded: &[u8]) -> &[u8] {
         &expanded[384 * self.rank()..][..self.public_length()]
     }

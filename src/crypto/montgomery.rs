@@ -57,8 +57,8 @@ impl Montgomery {
         })
     }
 
-    /// The shared secret. Zeros, which every private key agrees on with a point of small order, are
-    /// `PublicKeyInvalid` (RFC 7748 §6); so is a peer of another length.
+    /// Returns the shared secret. An all-zero result, caused by a small-order point, is `PublicKeyInvalid` (RFC 7748
+    /// §6), as is a peer key of the wrong length.
     pub fn agree(self, private: &[u8], peer: &[u8]) -> Result<Secret> {
         let peer_of_curve = |_| Error::PublicKeyInvalid;
         match self {

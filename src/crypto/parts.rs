@@ -1,4 +1,4 @@
-//! Plain data that both implementations share.
+//! Data types and parameter checks that both backends share.
 
 use super::Secret;
 
@@ -9,8 +9,8 @@ pub enum Direction {
     Decrypt,
 }
 
-/// Unpadded AES modes. `Ctr` says how many low bits of the block are the counter (1..=128, SP 800-38A). The last four
-/// feed a register: with whole blocks, bytes or bits of ciphertext, or with the key stream.
+/// Unpadded AES modes (SP 800-38A). `Ctr` specifies how many low bits of the block are the counter (1..=128). The last
+/// four are the feedback modes: CFB with 128-, 8- and 1-bit segments, and OFB.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
     Ecb,
@@ -32,7 +32,7 @@ pub enum EdScheme {
     Prehash(Vec<u8>),
 }
 
-/// The public half of an RSA key: big-endian, no leading zeros.
+/// An RSA public key: big-endian, no leading zeros.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RsaPublic {
     pub modulus: Vec<u8>,

@@ -1,15 +1,15 @@
-//! PKCS#1 paddings over raw RSA (RFC 8017): v1.5 encryption without an oracle, OAEP and PSS with
-//! any pair of hashes. Both implementations share the unpadding that must not leak.
+//! PKCS#1 padding schemes over raw RSA (RFC 8017): v1.5 encryption with implicit rejection, and OAEP and PSS with any
+//! pair of hashes. Both backends share this constant-time unpadding.
 
 use super::Secret;
 use super::hash::{Hash, Hmac, mgf1_xor};
 use strongroom_base::error::{Error, Result};
 use subtle::{Choice, ConditionallySelectable, ConstantTimeEq, ConstantTimeGreater};
 
-/// Takes a decrypted block apart in constant time. Bad padding gives no error, but a random-looking message derived
-/// from `rejection_key` and `ciphertext`, so that neither the result nor the time reveals it. `rejection_key` is a
-/// secret of the key (for RSA: HMAC key from d). `lengths` are the lengths that a message may have (empty: any); a
-/// message of another length is rejected in the same way.
+/// Removes v1.5 encryption padding in constant time, with implicit rejection. Bad padding yields no error but a
+/// pseudorandom message derived from `rejection_key` and `ciphertext`, so that neither the result nor the timing
+/// reveals it. `rejection_key` is a secret of the RSA key, derived from d. `lengths` lists the valid message lengths
+/// (empty: any); a message of another length is rejected in the same way.
 pub fn unpad_implicit(
     block: &Secret,
     rejection_key: &[u8; 32],
@@ -44,7 +44,8 @@ pub fn unpad_implicit(
     Secret::from(&picked[length - out_length as usize..])
 }
 
-/// The block and message length that a rejected ciphertext gives. Both follow from the key and the ciphertext alone.
+/// Returns the synthetic block and message length for a rejected ciphertext. Both depend only on the key and the
+/// ciphertext.
 fn rejection(key: &[u8; 32], ciphertext: &[u8], length: usize) -> (Secret, u32) {
     let seed = Hmac::sha256(key, &[ciphertext]);
     let mut block = Secret::zeroed(length);

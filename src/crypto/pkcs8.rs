@@ -22,7 +22,7 @@ pub enum PrivateKey {
     /// The private value.
     Dh(dh::Group, Secret),
     MlDsa(ml_dsa::Set, SeedAndValue),
-    /// The key as it stands (RFC 9909 §6), unchecked.
+    /// The raw key (RFC 9909 §6), not validated.
     SlhDsa(slh_dsa::Set, Secret),
     MlKem(ml_kem::Set, SeedAndValue),
 }
@@ -58,7 +58,7 @@ const fn tagged(number: u32, constructed: bool) -> Tag {
 const ATTRIBUTES: Tag = tagged(0, true);
 const PUBLIC: Tag = tagged(1, false);
 const PUBLIC_ELEMENT: Tag = tagged(1, true);
-/// The seed of an ML-DSA or ML-KEM key that stands alone.
+/// The tag of the seed-only form of an ML-DSA or ML-KEM key.
 const SEED: Tag = tagged(0, false);
 
 /// An AlgorithmIdentifier from the DER of its OID and, if there is one, of its parameter.
@@ -95,7 +95,7 @@ fn info(algorithm_parts: &[&[u8]], key: &[u8]) -> ::der::Result<Secret> {
     der::secret(&PrivateKeyInfoRef::new(algorithm(algorithm_parts)?, OctetStringRef::new(key)?))
 }
 
-/// Writes both parts if both are there: other tokens may want the one or the other.
+/// Encodes both the seed and the expanded key if present, because other tokens may require either.
 fn seed_and_value(parts: &SeedAndValue) -> ::der::Result<Secret> {
     match (&parts.seed, &parts.value) {
         (Some(seed), Some(value)) => {
@@ -141,8 +141,8 @@ struct Parts<'a> {
     public: Option<&'a [u8]>,
 }
 
-/// Reads the DER itself, because the type of the crate `pkcs8` refuses version 1 with a public key and version 2
-/// without one. Files have both, and some have the public key in an element of its own, which is passed over.
+/// Parses the DER directly, because the crate `pkcs8` rejects version 1 with a public key and version 2 without one.
+/// Both occur in real files, and some have the public key in an explicitly tagged element, which is skipped.
 fn parts(der: &[u8]) -> ::der::Result<Parts<'_>> {
     let mut outer = SliceReader::new(der)?;
     let parts = outer.sequence(|info| -> ::der::Result<_> {
@@ -218,7 +218,7 @@ fn curve(algorithm: AlgorithmIdentifierRef<'_>) -> Option<Curve> {
     Curve::from_params(&algorithm.parameters?.to_der().ok()?)
 }
 
-/// RFC 8410 §7: an OCTET STRING of `length` bytes. If a public key stands beside it, that must be the key's own.
+/// Parses an OCTET STRING of `length` bytes (RFC 8410 §7). An accompanying public key must match it.
 fn parse_octets(
     length: usize,
     der: &[u8],
@@ -278,7 +278,8 @@ pub fn decode_public(der: &[u8]) -> Option<PublicKey> {
     }
 }
 
-/// The key's own bytes in a SubjectPublicKeyInfo of any kind, whatever follows it. Key identifiers are made from them (RFC 5280 §4.2.1.2).
+/// Returns the subjectPublicKey bytes of any SubjectPublicKeyInfo, ignoring trailing data. Key identifiers are computed
+/// from them (RFC 5280 §4.2.1.2).
 pub fn public_bits(der: &[u8]) -> Option<&[u8]> {
     let info = der::Reader::new(der).take_whole(der::SEQUENCE)?;
     SubjectPublicKeyInfoRef::from_der(info).ok()?.subject_public_key.as_bytes()
@@ -455,7 +456,7 @@ mod tests {
 
     #[test]
     fn a_public_key_beside_a_private_one_must_be_its_own() {
-        // RFC 8410 §10.3, the key with its public half; then the half of another.
+        // As in RFC 8410 §10.3: first with the matching public key, then with a different one.
         let seed = [7; 32];
         let public = crate::ed25519::PrivateKey::new(&seed).unwrap().public();
         let version_2 = |public: &[u8; 32]| ed25519(1, &seed, &der::element(0x81, &[&[0], public]));

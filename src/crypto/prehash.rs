@@ -1,5 +1,5 @@
-//! Hashes for signatures over a digest that names its hash (FIPS 204 §5.4.1, FIPS 205 §10.2.2): SHA-2,
-//! SHA-3, and SHAKE of fixed length.
+//! The pre-hash functions of HashML-DSA and HashSLH-DSA (FIPS 204 §5.4.1, FIPS 205 §10.2.2): SHA-2, SHA-3, and
+//! fixed-length SHAKE.
 
 use super::Hash;
 use super::hash::Context;

@@ -60,7 +60,7 @@ mod tests {
                 let key = vec![7; length];
                 let expected = by_definition(hash, block, &key, &data);
                 assert_eq!(finished(Hmac::new(hash, &key), &data), expected, "{hash:?}, key of {length}");
-                // Only the hashes before BLAKE2b have states that can be saved, and none of the FIPS module's has.
+                // BLAKE2b states cannot be saved, nor can any state of the FIPS module.
                 if number > 10 || cfg!(feature = "fips") {
                     continue;
                 }

@@ -1,4 +1,4 @@
-//! Running digests and HMACs with RustCrypto's traits. AWS-LC computes SHA-1 and SHA-2 in a build that has it.
+//! Incremental digests and HMACs, built on RustCrypto's traits. AWS-LC computes SHA-1 and SHA-2 in a build that has it.
 
 use crate::Hash;
 use hmac::digest::Digest;
@@ -53,7 +53,7 @@ mod saved {
     }
 }
 
-/// For hashes that do not.
+/// Stubs for hashes whose state cannot be saved.
 mod unsaved {
     use super::{Error, Result, Zeroizing};
 
@@ -80,7 +80,7 @@ macro_rules! states {
                 match &mut self.state { $(DigestState::$name(state) => Digest::update(state, data),)* }
             }
 
-            /// Writes the digest into `out`, exactly [`Context::length`] bytes, and starts anew.
+            /// Writes the digest into `out`, exactly [`Context::length`] bytes, and resets the state.
             pub fn finish(&mut self, out: &mut [u8]) {
                 match &mut self.state {
                     $(DigestState::$name(state) => out.copy_from_slice(&state.finalize_reset()),)*
@@ -121,7 +121,7 @@ impl Context {
 pub trait Running: Clone {
     fn length(&self) -> usize;
     fn update(&mut self, data: &[u8]);
-    /// Writes the digest, exactly `length` bytes. The state is not used after that, unless it starts anew.
+    /// Writes the digest, exactly `length` bytes. The state is not used afterwards, unless this resets it.
     fn finish(&mut self, out: &mut [u8]);
 }
 
@@ -137,15 +137,15 @@ impl Running for Context {
     }
 }
 
-/// A running HMAC (FIPS 198-1): two digests that have taken the key. A clone of a keyed one skips the key set-up.
-/// Unlike the states of the crate `hmac`, it can be saved.
+/// An incremental HMAC (FIPS 198-1): the keyed inner and outer digests. Cloning one skips the key setup. Unlike the
+/// states of the crate `hmac`, it can be saved.
 #[derive(Clone)]
 pub struct Hmac<C = Context> {
     inner: C,
     outer: C,
 }
 
-/// The bytes that a hash takes at a time, which is also the length of its HMAC's key block.
+/// The block size of a hash, which is also the length of its HMAC key block.
 const fn block_length(hash: Hash) -> usize {
     match hash {
         Hash::Sha1 | Hash::Sha224 | Hash::Sha256 => 64,
@@ -155,7 +155,7 @@ const fn block_length(hash: Hash) -> usize {
 }
 
 impl<C: Running> Hmac<C> {
-    /// `start`: a digest that has taken no data; `block`: how many bytes it takes at a time, 144 at most.
+    /// Creates an HMAC from a fresh digest `start`, whose block size `block` is at most 144 bytes.
     pub fn over(start: &C, block: usize, key: &[u8]) -> Self {
         let mut short = Zeroizing::new(Vec::new());
         if key.len() > block {
@@ -205,7 +205,8 @@ impl Hmac {
         out
     }
 
-    /// As [`Context::save`]. The key is not in the bytes: the HMAC continues under the key of the one that loads them.
+    /// Like [`Context::save`]. The key is not saved: the HMAC continues with the key of the instance that loads the
+    /// state.
     pub fn save(&self) -> Result<Zeroizing<Vec<u8>>> {
         self.inner.save()
     }

@@ -1,5 +1,4 @@
-//! Bytes that must not leave memory: zeroised on drop, locked and kept out of core dumps where
-//! the kernel allows.
+//! [`Secret`]: a byte string that is zeroised on drop, and locked and excluded from core dumps where the kernel allows.
 
 use super::guarded::Block;
 use std::ops::{Deref, DerefMut};

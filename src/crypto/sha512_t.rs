@@ -98,7 +98,7 @@ impl Running for Context {
     }
 }
 
-/// Wiped, because part of a key may wait in it.
+/// Wipes the state, because the buffer may hold part of a key.
 impl Drop for Context {
     fn drop(&mut self) {
         self.waiting.zeroize();

@@ -17,8 +17,8 @@ pub fn split(secret: &Secret, threshold: usize, shares: usize) -> Result<Vec<Sec
         .map_err(|e| Error::GeneralError.because(format_args!("a secret cannot be shared: {e}")))
 }
 
-/// The secret from at least `threshold` shares; fewer give something else. `EncryptedDataInvalid` if they are no
-/// shares, or if one comes twice.
+/// Recovers the secret from at least `threshold` shares; fewer yield a wrong value. Returns `EncryptedDataInvalid` for
+/// malformed or duplicate shares.
 pub fn combine(shares: &[Secret]) -> Result<Secret> {
     let mut plain: Vec<Vec<u8>> = shares.iter().map(|share| share.to_vec()).collect();
     let secret = Gf256::combine_array(&plain);
@@ -49,8 +49,8 @@ mod tests {
         assert!(split(&secret, 3, 2).is_err());
     }
 
-    /// Two shares of the secret 0x05, made by hand in the field of x^8 + x^4 + x^3 + x + 1. The line through 0x05 with
-    /// the slope 0x02 is 0x07 at 1, and 0x01 at 2.
+    /// Two fixed shares of the secret 0x05, in the field of x^8 + x^4 + x^3 + x + 1. The line through 0x05 with the
+    /// slope 0x02 is 0x07 at 1, and 0x01 at 2.
     #[test]
     fn a_known_line() {
         let shares = [Secret::from(&[1, 7][..]), Secret::from(&[2, 1][..])];

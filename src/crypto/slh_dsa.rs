@@ -113,12 +113,13 @@ impl<P: ParameterSet + Send + Sync> Verifies for VerifyingKey<P> {
     }
 }
 
-/// The bytes that are signed before a message itself. `MechanismParamInvalid` for a context over 255 bytes.
+/// Returns the domain separation prefix for a pure signature. Returns `MechanismParamInvalid` for a context over 255
+/// bytes.
 pub fn pure(context: &[u8]) -> Result<Vec<u8>> {
     before(0, context, &[])
 }
 
-/// The bytes that are signed before the digest of a message that the caller hashed.
+/// Returns the domain separation prefix for a pre-hashed message.
 pub fn hashed(context: &[u8], hash: PreHash) -> Result<Vec<u8>> {
     before(1, context, &hash.oid_der())
 }
@@ -154,7 +155,7 @@ impl PrivateKey {
         Self::from_checked(set, &whole)
     }
 
-    /// From [`Set::private_length`] bytes. `AttributeValueInvalid` if the root in them does not follow from the rest.
+    /// Parses [`Set::private_length`] bytes. Returns `AttributeValueInvalid` if PK.root does not match the seeds.
     pub fn new(set: Set, bytes: &[u8]) -> Result<Self> {
         if bytes.len() != set.private_length() {
             return Err(Error::AttributeValueInvalid);
@@ -183,8 +184,8 @@ impl PrivateKey {
         &self.bytes[self.set.private_length() - self.set.public_length()..]
     }
 
-    /// `signature` has [`Set::signature_length`] bytes; `before` is from [`pure`] or [`hashed`]. Hedged unless
-    /// `deterministic`.
+    /// Signs a message. `signature` has [`Set::signature_length`] bytes; `prefix` is from [`pure_prefix`] or
+    /// [`prehash_prefix`]. Hedged unless `deterministic`.
     pub fn sign(
         &self,
         (before, message): (&[u8], &[u8]),
@@ -220,13 +221,14 @@ pub struct PublicKey {
 }
 
 impl PublicKey {
-    /// [`Set::public_length`] bytes (each such string is a key), else `AttributeValueInvalid`.
+    /// Parses a public key. Any string of [`Set::public_length`] bytes is valid; another length is
+    /// `AttributeValueInvalid`.
     pub fn new(set: Set, public: &[u8]) -> Result<Self> {
         let key = with_set!(set, P => VerifyingKey::<P>::try_from(public).map(boxed_public));
         Ok(Self { set, key: key.map_err(|_| Error::AttributeValueInvalid)? })
     }
 
-    /// `SignatureInvalid`, or `SignatureLenRange`.
+    /// Verifies a signature. Fails with `SignatureInvalid` or `SignatureLenRange`.
     pub fn verify(&self, (before, message): (&[u8], &[u8]), signature: &[u8]) -> Result<()> {
         if signature.len() != self.set.signature_length() {
             return Err(Error::SignatureLenRange);

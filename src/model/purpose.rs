@@ -19,7 +19,7 @@ pub enum Purpose {
 }
 
 impl Purpose {
-    /// Whether one operation serves many messages, each of which is a use of its own.
+    /// Whether this is a message-based operation, in which each message counts as a separate use of the key.
     pub const fn is_over_messages(self) -> bool {
         matches!(
             self,

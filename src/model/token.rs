@@ -35,24 +35,24 @@ pub struct Info {
     pub label: String,
     /// 16 characters, from the token's id.
     pub serial: String,
-    /// CKF_TOKEN_INITIALIZED, and the flags about PINs (CKF_USER_PIN_COUNT_LOW and its like), which always say how it
-    /// is with the default user and the default officer.
+    /// CKF_TOKEN_INITIALIZED, and the PIN flags (such as CKF_USER_PIN_COUNT_LOW), which always describe the default
+    /// user and the default officer.
     pub flags: u64,
     pub min_pin_length: usize,
     pub max_pin_length: usize,
 }
 
-/// The attributes of one object, in the order in which they were asked for.
+/// The attribute values of one object, in the order requested.
 pub type Answers = Vec<Result<Value>>;
 
-/// A part of a long list.
+/// One page of an object listing.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Page {
     pub rows: Vec<Answers>,
-    /// How many objects were looked at, of which the last one has this id.
+    /// The number of objects scanned. `last` is the ID of the last one.
     pub looked: usize,
     pub last: Id,
-    /// How many more there may be.
+    /// An upper bound on the number of remaining objects.
     pub more: usize,
 }
 
@@ -60,7 +60,7 @@ pub struct Page {
 pub struct Rotated {
     /// The private or secret key.
     pub key: Handle,
-    /// Its public half.
+    /// Its public key.
     pub public: Option<Handle>,
     pub version: u64,
 }
@@ -71,28 +71,28 @@ pub const KMS_STORE: &str = "AWS KMS key store";
 /// The name of the appliance user, which no other user may have.
 pub const APPLIANCE_NAME: &str = "appliance";
 
-/// A user as the command knows them before a login.
+/// A user's name and role, as the CLI can see them before a login.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct User {
     pub name: String,
     pub role: Role,
 }
 
-/// What a command has to know of a slot's configuration.
+/// The settings of a slot that the CLI needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rules {
-    /// After so many wrong passwords a user is locked.
+    /// The number of wrong passwords after which a user is locked out.
     pub max_failures: u32,
-    /// The token makes an IV in place of zeros.
+    /// Whether the token replaces an all-zero IV with a generated one.
     pub token_ivs: bool,
 }
 
-/// The hosts that have a token, as one of them knows them.
+/// The hosts that serve a token, as seen by one of them.
 pub struct Hosts {
-    /// This one's name in its cluster. Empty if it is in none.
+    /// This host's name in its cluster. Empty if it is not in a cluster.
     pub name: String,
-    /// It does not reach its cluster's majority: it hears of no changes, and takes none.
+    /// Whether it is partitioned from its cluster's majority, and so neither receives nor accepts changes.
     pub is_cut_off: bool,
-    /// The public keys of all, this one included.
+    /// The public keys of all hosts, including this one.
     pub keys: Vec<[u8; 32]>,
 }

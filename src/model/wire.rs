@@ -7,7 +7,7 @@ use crate::token::{Hosts, Info, Page, Role, Rotated, Rules, User};
 use crate::{Id, Purpose};
 use strongroom_base::codec::{Fault, Field, Fields, Read, Reader, Writer};
 
-/// Types that are sent as their fields.
+/// Implements `Field` for structs, which are encoded as named fields.
 macro_rules! records {
     ($($type:ident { $($field:ident as $wire:literal),+ })+) => {$(
         impl Field for $type {
@@ -31,7 +31,7 @@ records! {
     Page { rows as "rows", looked as "looked", last as "last", more as "more" }
 }
 
-/// Types that are sent as the word for one of their variants, with its fields. Other variants are never sent.
+/// Implements `Field` for enums, which are encoded as a variant name plus its fields. Unlisted variants are never sent.
 macro_rules! variants {
     ($($type:ident { $($word:literal = $variant:ident { $($field:tt: $name:ident as $wire:literal),* })+ })+) => {$(
         impl Field for $type {
@@ -86,7 +86,7 @@ variants! {
     }
 }
 
-/// One field, named after what the value is.
+/// Encoded as one field, whose name gives the type of the value.
 impl Field for Value {
     fn write(&self, to: &mut Writer) {
         let (name, value): (_, &dyn Field) = match self {

@@ -1,4 +1,4 @@
-//! AES-128/192/256: unpadded block modes, GCM and CMAC; the other modes beside it.
+//! AES-128/192/256 through AWS-LC: unpadded block modes, GCM and CMAC. CCM, key wrap and XTS are in submodules.
 
 pub mod ccm;
 pub mod key_wrap;
@@ -38,7 +38,7 @@ unsafe impl Send for AeadContext {}
 // SAFETY: as above.
 unsafe impl Sync for AeadContext {}
 
-/// The choice for the key's length (16, 24 or 32 bytes), or `KeySizeRange`.
+/// Selects one of `choices` by the key's length (16, 24 or 32 bytes), or returns `KeySizeRange`.
 fn by_length<T>(key: &[u8], choices: [T; 3]) -> Result<T> {
     let [short, middle, long] = choices;
     match key.len() {
@@ -55,7 +55,7 @@ impl CipherContext {
         not_null(unsafe { aws::EVP_CIPHER_CTX_new() }, Error::HostMemory).map(Self)
     }
 
-    /// Runs `input` into `out` of the same length, in pieces that fit a C int.
+    /// Processes `input` into `out` of the same length, in chunks that fit a C int.
     fn update(&mut self, input: &[u8], out: &mut [u8]) -> Result<()> {
         if input.len() != out.len() {
             return Err(Error::GeneralError);
@@ -166,7 +166,7 @@ impl GcmKey {
             return self.start_seal(iv, aad)?.seal(plain, out);
         }
         let mut written = 0;
-        // SAFETY: all lengths are the slices' own; the output's room is checked by AWS-LC.
+        // SAFETY: all lengths are those of the slices; AWS-LC checks the output capacity.
         let code = unsafe {
             let (nonce, data, extra) = (iv.as_ptr(), plain.as_ptr(), aad.as_ptr());
             let (context, room) = (self.context.get(), out.len());
@@ -258,7 +258,7 @@ pub struct GcmStream {
 }
 
 impl GcmStream {
-    /// Encrypts a whole message: `out` gets the ciphertext, then as much of the tag as it has room for.
+    /// Encrypts a whole message. `out` receives the ciphertext, then as much of the tag as fits.
     pub fn seal(&mut self, plain: &[u8], out: &mut [u8]) -> Result<()> {
         let (body, tag) = out.split_at_mut_checked(plain.len()).ok_or(Error::GeneralError)?;
         self.update(plain, body)?;
@@ -279,7 +279,7 @@ impl GcmStream {
     /// The first bytes of the tag: 1 to 16.
     fn write_tag(&mut self, tag: &mut [u8]) -> Result<()> {
         let (mut nothing, mut written) = ([0u8; 16], 0);
-        // SAFETY: GCM gives no bytes at the end; as many are written as the tag has room for, or none.
+        // SAFETY: GCM outputs no final bytes; the tag write is at most `tag.len()` bytes.
         unsafe {
             let raw = self.context.get();
             check(aws::EVP_EncryptFinal_ex(raw, nothing.as_mut_ptr(), &mut written), Error::FunctionFailed)?;
@@ -328,7 +328,7 @@ struct Schedule(aws::AES_KEY);
 impl Schedule {
     fn new(key: &[u8], direction: Direction) -> Result<Self> {
         by_length(key, [(), (), ()])?;
-        // SAFETY: AES_KEY is plain data; the key has as many bits as said.
+        // SAFETY: AES_KEY is plain data; `bits` is the key's length.
         unsafe {
             let mut schedule: aws::AES_KEY = std::mem::zeroed();
             let (bytes, bits) = (key.as_ptr(), 8 * key.len() as u32);
@@ -349,7 +349,7 @@ impl Drop for Schedule {
     }
 }
 
-/// One block. For more of them, [`BlockCipher`] is faster.
+/// Encrypts a single block. For more, [`BlockCipher`] is faster.
 pub fn encrypt_block(key: &[u8], block: &[u8; 16]) -> Result<[u8; 16]> {
     let (schedule, mut out) = (Schedule::new(key, Direction::Encrypt)?, [0; 16]);
     // SAFETY: both are a block long.

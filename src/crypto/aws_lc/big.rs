@@ -29,7 +29,7 @@ impl Big {
         not_null(number, Error::HostMemory).map(Self)
     }
 
-    /// Gives the handle away to an owner that frees it.
+    /// Releases ownership of the handle. The receiver must free it.
     pub fn release(self) -> *mut aws::BIGNUM {
         let handle = self.get();
         std::mem::forget(self);
@@ -42,7 +42,7 @@ pub fn bytes(number: *const aws::BIGNUM) -> Secret {
     if number.is_null() {
         return Secret::default();
     }
-    // SAFETY: a live BIGNUM, and exactly as many bytes as it says it needs.
+    // SAFETY: a live BIGNUM, and a buffer of exactly `BN_num_bytes` bytes.
     unsafe {
         let mut out = Secret::zeroed(aws::BN_num_bytes(number) as usize);
         aws::BN_bn2bin(number, out.as_mut_ptr());
@@ -50,7 +50,7 @@ pub fn bytes(number: *const aws::BIGNUM) -> Secret {
     }
 }
 
-/// The value into exactly `out`, padded with zeros on the left.
+/// Writes the value into `out`, left-padded with zeros.
 pub fn write_padded(number: *const aws::BIGNUM, out: &mut [u8]) -> Result<()> {
     // SAFETY: a live BIGNUM; the length is the slice's own.
     check(unsafe { aws::BN_bn2bin_padded(out.as_mut_ptr(), out.len(), number) }, Error::GeneralError)

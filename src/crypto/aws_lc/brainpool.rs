@@ -1,5 +1,5 @@
-//! The brainpool curves (RFC 5639 §3). AWS-LC has none by name, but computes on any curve of prime order, with
-//! constant-time code that it keeps for such curves.
+//! The brainpool curves (RFC 5639 §3). AWS-LC does not have them built in, but supports custom curves of prime order
+//! with constant-time code.
 
 use super::big::Big;
 use super::{check, not_null, owned};
@@ -11,14 +11,14 @@ use std::ptr::null_mut;
 use strongroom_base::error::{Error, Result};
 
 owned!(
-    /// An EC_GROUP of our own; immutable after it is made.
+    /// An owned EC_GROUP; immutable after construction.
     Group,
     aws::EC_GROUP,
     aws::EC_GROUP_free
 );
 owned!(Generator, aws::EC_POINT, aws::EC_POINT_free);
 
-// SAFETY: AWS-LC reads a group without changing it; what is counted of its users is atomic.
+// SAFETY: AWS-LC reads a group without changing it, and its reference count is atomic.
 unsafe impl Send for Group {}
 // SAFETY: as above.
 unsafe impl Sync for Group {}
@@ -59,8 +59,8 @@ const P512: Numbers = [
     c"aadd9db8dbe9c48b3fd4e6ae33c9fc07cb308db3b3c9d20ed6639cca70330870553e5c414ca92619418661197fac10471db1d381085ddaddb58796829ca90069",
 ];
 
-/// The group of a brainpool curve, made at its first use and kept, without a lock that a forked child could inherit
-/// locked. `None` for any other curve.
+/// Returns the group of a brainpool curve, or `None` for any other curve. Groups are cached on first use, without a
+/// lock that a forked child could inherit locked.
 pub fn group(curve: Curve) -> Result<Option<&'static Group>> {
     static KEPT: [OnceBox<Group>; 4] = [const { OnceBox::new() }; 4];
     let (place, numbers) = match curve {

@@ -17,7 +17,7 @@ fn context(key: &[u8; 32]) -> Result<AeadContext> {
 /// `out` has plain.len() + [`TAG`] bytes: ciphertext, then tag.
 pub fn seal(key: &[u8; 32], nonce: &[u8; 12], aad: &[u8], plain: &[u8], out: &mut [u8]) -> Result<()> {
     let (context, mut written) = (context(key)?, 0);
-    // SAFETY: all lengths are the slices' own; the output's room is checked by AWS-LC.
+    // SAFETY: all lengths are those of the slices; AWS-LC checks the output capacity.
     let code = unsafe {
         let (target, room, nonce) = (out.as_mut_ptr(), out.len(), nonce.as_ptr());
         let (data, length, extra, extra_length) = (plain.as_ptr(), plain.len(), aad.as_ptr(), aad.len());

@@ -35,7 +35,7 @@ unsafe impl Sync for Handle {}
 impl Handle {
     fn new(curve: Curve) -> Result<Self> {
         if let Some(group) = brainpool::group(curve)? {
-            // SAFETY: allocates; NULL is checked; the key counts itself among the group's users.
+            // SAFETY: allocates; NULL is checked; the key takes a reference to the group.
             unsafe {
                 let key = Self(not_null(aws::EC_KEY_new(), Error::HostMemory)?);
                 check(aws::EC_KEY_set_group(key.get(), group.get()), Error::HostMemory)?;
@@ -58,10 +58,9 @@ impl Handle {
         unsafe { aws::EC_KEY_get0_group(self.get()) }
     }
 
-    /// A point on this key's curve, or `error`.
+    /// Decodes a point on this key's curve, or returns `error`.
     fn point(&self, encoded: &[u8], error: Error) -> Result<Point> {
-        // X9.62's hybrid form, which gives the second coordinate twice. RustCrypto refuses it too, and PKCS#11 has
-        // none.
+        // Reject X9.62's hybrid point form. RustCrypto rejects it too, and PKCS#11 does not have it.
         if matches!(encoded.first(), Some(6 | 7)) {
             return Err(error);
         }
@@ -101,7 +100,7 @@ pub struct PublicKey {
 }
 
 impl PrivateKey {
-    /// A new random key: its scalar, field_length bytes.
+    /// Generates a random private scalar of `field_length` bytes.
     pub fn generate(curve: Curve) -> Result<Secret> {
         let key = Handle::new(curve)?;
         let mut scalar = Secret::zeroed(curve.field_length());
@@ -116,7 +115,7 @@ impl PrivateKey {
         Ok(scalar)
     }
 
-    /// `scalar` may be shorter or have leading zeros; out of 1..n is `AttributeValueInvalid`.
+    /// Parses a private scalar, which may be short or have leading zeros. Returns `AttributeValueInvalid` outside 1..n.
     pub fn new(curve: Curve, scalar: &[u8]) -> Result<Self> {
         let key = Handle::new(curve)?;
         let number = Big::from_bytes(scalar)?;
@@ -189,8 +188,8 @@ impl PublicKey {
         }
         let (r, s) = signature.split_at(length);
         let (r, s) = (Big::from_bytes(r)?, Big::from_bytes(s)?);
-        // SAFETY: live handles; set0 takes both numbers over when it answers 1, and it always does
-        // for numbers that are not NULL.
+        // SAFETY: live handles; set0 takes ownership of both numbers when it returns 1, which it always does for
+        // non-NULL numbers.
         unsafe {
             let pair = Pair(not_null(aws::ECDSA_SIG_new(), Error::HostMemory)?);
             check(aws::ECDSA_SIG_set0(pair.get(), r.release(), s.release()), Error::GeneralError)?;

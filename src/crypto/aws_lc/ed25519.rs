@@ -6,7 +6,7 @@ use super::check;
 use crate::{EdScheme, Secret};
 use strongroom_base::error::{Error, Result};
 
-/// Seed and public key side by side, as AWS-LC wants them.
+/// The seed followed by the public key, as AWS-LC expects.
 pub struct PrivateKey(Secret);
 pub struct PublicKey([u8; 32]);
 
@@ -32,7 +32,7 @@ impl PrivateKey {
         public.copy_from_slice(&self.0[32..]);
         public
     }
-    /// Pure.
+    /// Signs with pure Ed25519.
     pub fn sign(&self, message: &[u8], signature: &mut [u8; 64]) -> Result<()> {
         self.sign_as(&EdScheme::Pure, message, signature)
     }
@@ -56,13 +56,13 @@ impl PrivateKey {
 }
 
 impl PublicKey {
-    /// 32 bytes, a point of the curve, else `AttributeValueInvalid`.
+    /// Parses a 32-byte point on the curve, or returns `AttributeValueInvalid`.
     pub fn new(public: &[u8]) -> Result<Self> {
         // AWS-LC checks the point only when it verifies; the portable parser checks it now.
         crate::portable::ed25519::PublicKey::new(public)?;
         public.try_into().map(Self).map_err(|_| Error::AttributeValueInvalid)
     }
-    /// Pure; `SignatureInvalid`, or `SignatureLenRange` when not 64 bytes.
+    /// Verifies a pure Ed25519 signature. Fails with `SignatureInvalid`, or `SignatureLenRange` if it is not 64 bytes.
     pub fn verify(&self, message: &[u8], signature: &[u8]) -> Result<()> {
         self.verify_as(&EdScheme::Pure, message, signature)
     }

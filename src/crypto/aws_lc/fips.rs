@@ -1,5 +1,5 @@
-//! The FIPS module itself. It tests itself when the library is loaded, before any of our code runs, and ends the
-//! process if a test fails.
+//! Status of the AWS-LC FIPS module. It runs its self-tests when the library is loaded, before any of our code, and
+//! aborts the process if one fails.
 
 use aws_lc_sys as aws;
 use std::ffi::CStr;

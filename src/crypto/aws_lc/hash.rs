@@ -1,5 +1,5 @@
-//! Running digests and HMACs by the FIPS module, for the `fips` build. Their states cannot be saved. The module has no
-//! BLAKE2b, so that is RustCrypto's.
+//! Incremental digests and HMACs through the FIPS module, for the `fips` build. Their states cannot be saved. BLAKE2b,
+//! which the module lacks, comes from RustCrypto.
 
 use super::kdf::kind;
 use super::owned;
@@ -23,7 +23,7 @@ owned!(
     aws::HMAC_CTX_free
 );
 
-// SAFETY: AWS-LC keeps nothing of a thread in them, and copies from one without changing it.
+// SAFETY: the contexts hold no thread-local state, and AWS-LC copies from one without changing it.
 unsafe impl Send for Digesting {}
 // SAFETY: as above.
 unsafe impl Sync for Digesting {}
@@ -32,7 +32,7 @@ unsafe impl Send for Authenticating {}
 // SAFETY: as above.
 unsafe impl Sync for Authenticating {}
 
-/// A handle that AWS-LC made. Without memory the process ends, as it does everywhere in Rust.
+/// Checks a handle that AWS-LC allocated. Aborts if out of memory, as Rust's allocator does.
 fn made<T>(handle: *mut T) -> NonNull<T> {
     NonNull::new(handle).unwrap_or_else(|| handle_alloc_error(Layout::new::<[u64; 8]>()))
 }
@@ -106,12 +106,12 @@ impl Context {
         }
     }
 
-    /// Writes the digest into `out`, exactly [`Context::length`] bytes, and starts anew.
+    /// Writes the digest into `out`, exactly [`Context::length`] bytes, and resets the state.
     pub fn finish(&mut self, out: &mut [u8]) {
         assert_eq!(out.len(), self.hash.length(), "a digest's length");
         match &mut self.state {
             DigestState::Blake2b(state) => state.finish(out),
-            // SAFETY: a live context; the digest has as many bytes as there is room for.
+            // SAFETY: a live context; `out` has the digest's length.
             DigestState::Module(context, kind) => unsafe {
                 done(aws::EVP_DigestFinal_ex(context.get(), out.as_mut_ptr(), null_mut()));
                 done(aws::EVP_DigestInit_ex(context.get(), *kind, null_mut()));
@@ -119,12 +119,12 @@ impl Context {
         }
     }
 
-    /// `StateUnsaveable`.
+    /// Always returns `StateUnsaveable`.
     pub fn save(&self) -> Result<Zeroizing<Vec<u8>>> {
         Err(Error::StateUnsaveable)
     }
 
-    /// `SavedStateInvalid`.
+    /// Always returns `SavedStateInvalid`.
     pub fn load(&mut self, _: &[u8]) -> Result<()> {
         Err(Error::SavedStateInvalid)
     }
@@ -160,7 +160,7 @@ impl Hmac {
     pub fn new(hash: Hash, key: &[u8]) -> Self {
         let state = match kind(hash) {
             None => HmacState::Blake2b(running::Hmac::new(hash, key)),
-            // SAFETY: a new context, a kind of digest, and a key of its own length; an empty one is one, too.
+            // SAFETY: a new context, a valid digest type, and the key's real length, which may be zero.
             Some(kind) => unsafe {
                 let context = Authenticating(made(aws::HMAC_CTX_new()));
                 done(aws::HMAC_Init_ex(context.get(), key.as_ptr().cast(), key.len(), kind, null_mut()));
@@ -189,19 +189,19 @@ impl Hmac {
         assert_eq!(out.len(), self.hash.length(), "a MAC's length");
         match self.state {
             HmacState::Blake2b(state) => state.finish(out),
-            // SAFETY: a live context; the MAC has as many bytes as there is room for.
+            // SAFETY: a live context; `out` has the MAC's length.
             HmacState::Module(context) => unsafe {
                 done(aws::HMAC_Final(context.get(), out.as_mut_ptr(), null_mut()));
             },
         }
     }
 
-    /// `StateUnsaveable`.
+    /// Always returns `StateUnsaveable`.
     pub fn save(&self) -> Result<Zeroizing<Vec<u8>>> {
         Err(Error::StateUnsaveable)
     }
 
-    /// `SavedStateInvalid`.
+    /// Always returns `SavedStateInvalid`.
     pub fn load(&mut self, _: &[u8]) -> Result<()> {
         Err(Error::SavedStateInvalid)
     }

@@ -5,7 +5,7 @@ use crate::{Hash, Secret};
 use aws_lc_sys as aws;
 use strongroom_base::error::{Error, Result};
 
-/// AWS-LC's name of a hash; `None` for BLAKE2b.
+/// Returns the EVP_MD of a hash, or `None` for BLAKE2b.
 pub(super) fn kind(hash: Hash) -> Option<*const aws::EVP_MD> {
     // SAFETY: each gives a constant.
     Some(unsafe {
@@ -26,7 +26,7 @@ pub(super) fn kind(hash: Hash) -> Option<*const aws::EVP_MD> {
     })
 }
 
-/// With HMAC; `MechanismParamInvalid` for a hash that PKCS#11 has no number for.
+/// PBKDF2 with HMAC. Returns `MechanismParamInvalid` for a hash that has no PRF identifier in PKCS#11.
 pub fn pbkdf2(hash: Hash, password: &[u8], salt: &[u8], iterations: u32, length: usize) -> Result<Secret> {
     let is_sha_3 = matches!(hash, Hash::Sha3_224 | Hash::Sha3_256 | Hash::Sha3_384 | Hash::Sha3_512);
     let kind = kind(hash).filter(|_| !is_sha_3).ok_or(Error::MechanismParamInvalid)?;
@@ -41,7 +41,7 @@ pub fn pbkdf2(hash: Hash, password: &[u8], salt: &[u8], iterations: u32, length:
     Ok(out)
 }
 
-/// Both halves of HKDF, extract and expand. `KeySizeRange` for more than 255 times the hash's length. `None` for a hash
+/// HKDF extract and expand. Returns `KeySizeRange` for more than 255 times the hash's length, and `None` for a hash
 /// that AWS-LC does not have.
 pub fn hkdf(hash: Hash, salt: &[u8], input: &[u8], info: &[u8], length: usize) -> Option<Result<Secret>> {
     let kind = kind(hash)?;

@@ -1,11 +1,13 @@
-//! AWS-LC allocates from the library's own heap, so that its keys, contexts and numbers are in no core dump.
+//! Routes AWS-LC's allocations to the library's guarded heap, so that its keys, contexts and numbers stay out of core
+//! dumps.
 
 use crate::guarded::heap::Heap;
 use std::alloc::{GlobalAlloc, Layout};
 use std::os::raw::{c_char, c_int, c_void};
 use std::ptr::null_mut;
 
-/// The room before each block for its layout, because `release` does not get the size. As long as C's alignment.
+/// The size of the header that stores each block's layout, because `release` is not given the size. It equals C's
+/// alignment.
 const HEADER: usize = 16;
 
 /// AWS-LC accepts other memory functions only before its first allocation. So they are set when the library is loaded.
@@ -15,7 +17,7 @@ const HEADER: usize = 16;
 #[cfg_attr(not(feature = "fips"), unsafe(link_section = ".init_array"))]
 static AT_LOAD: extern "C" fn() = {
     extern "C" fn at_load() {
-        // SAFETY: the three belong together. Refused if others were set, and none were.
+        // SAFETY: the three functions use the same heap. The call would fail if others had been set, but none were.
         unsafe { aws_lc_sys::CRYPTO_set_mem_functions(Some(allocate), Some(resize), Some(release)) };
     }
     at_load
@@ -40,10 +42,10 @@ unsafe fn behind_header(start: *mut u8, layout: Layout) -> *mut c_void {
     }
 }
 
-/// The whole block and its layout, from the part that AWS-LC got.
+/// Returns the start and layout of a block, given the pointer that AWS-LC received.
 ///
 /// # Safety
-/// It came from `behind_header`.
+/// The pointer came from `write_header`.
 unsafe fn whole(block: *mut c_void) -> (*mut u8, Layout) {
     const { assert!(size_of::<Layout>() <= HEADER && align_of::<Layout>() <= HEADER) }
     // SAFETY: the header stands before it.

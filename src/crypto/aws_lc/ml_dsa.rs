@@ -38,7 +38,7 @@ fn number(set: Set) -> i32 {
 }
 
 impl Handle {
-    /// Takes the key over.
+    /// Takes ownership of the key.
     pub(super) fn new(key: std::ptr::NonNull<aws::EVP_PKEY>) -> Self {
         Self(key)
     }
@@ -65,7 +65,7 @@ pub struct PrivateKey {
 }
 
 impl PrivateKey {
-    /// 32 bytes, else `AttributeValueInvalid`.
+    /// Expands a 32-byte seed. Returns `AttributeValueInvalid` for another length.
     pub fn from_seed(set: Set, seed: &[u8]) -> Result<Self> {
         if seed.len() != crate::ml_dsa::SEED {
             return Err(Error::AttributeValueInvalid);
@@ -73,7 +73,7 @@ impl PrivateKey {
         Ok(Self { set, key: with_room(|| Handle::private(set, seed))?, deterministic: OnceCell::new() })
     }
 
-    /// Parts that do not belong together are `AttributeValueInvalid`.
+    /// Parses an expanded key. Returns `AttributeValueInvalid` if its components are inconsistent.
     pub fn from_expanded(set: Set, expanded: &[u8]) -> Result<Self> {
         if expanded.len() != set.private_length() {
             return Err(Error::AttributeValueInvalid);
@@ -85,7 +85,7 @@ impl PrivateKey {
 
     pub fn expanded(&self) -> Result<Secret> {
         let (mut out, mut length) = (Secret::zeroed(self.set.private_length()), self.set.private_length());
-        // SAFETY: a live key; the buffer is as long as it is said to be.
+        // SAFETY: a live key; `length` is the buffer's length.
         let code =
             unsafe { aws::EVP_PKEY_get_raw_private_key(self.key.get(), out.as_mut_ptr(), &mut length) };
         check(code, Error::FunctionFailed)?;
@@ -127,7 +127,7 @@ impl PublicKey {
         not_null(key, Error::AttributeValueInvalid).map(|key| Self(Handle(key)))
     }
 
-    /// `SignatureInvalid`.
+    /// Verifies a signature, or returns `SignatureInvalid`.
     pub fn verify(&self, what: &Representative, signature: &[u8]) -> Result<()> {
         let call = self.0.call()?;
         // SAFETY: a context of a live key; lengths are the slices' own.

@@ -47,7 +47,7 @@ pub struct PrivateKey {
 }
 
 impl PrivateKey {
-    /// 64 bytes, else `AttributeValueInvalid`.
+    /// Expands a 64-byte seed. Returns `AttributeValueInvalid` for another length.
     pub fn from_seed(set: Set, seed: &[u8]) -> Result<Self> {
         #[cfg(feature = "fips")]
         let expanded = expand(set, seed)?;
@@ -56,7 +56,7 @@ impl PrivateKey {
         Self::from_expanded(set, &expanded)
     }
 
-    /// Parts that do not belong together are `AttributeValueInvalid`.
+    /// Parses an expanded key. Returns `AttributeValueInvalid` if its components are inconsistent.
     pub fn from_expanded(set: Set, expanded: &[u8]) -> Result<Self> {
         if expanded.len() != set.private_length() {
             return Err(Error::AttributeValueInvalid);
@@ -69,7 +69,7 @@ impl PrivateKey {
                 aws::EVP_PKEY_kem_new_raw_key(number(set), start, length, expanded.as_ptr(), expanded.len());
             Handle::new(not_null(key, Error::AttributeValueInvalid)?)
         };
-        // Checks the encodings, the hash, and that the key gets back the secret that its public half encapsulates.
+        // Checks the encodings, the hash, and an encapsulation round trip.
         #[cfg(not(feature = "fips"))]
         // SAFETY: a live key.
         check(unsafe { aws::EVP_PKEY_kem_check_key(key.get()) }, Error::AttributeValueInvalid)?;
@@ -130,7 +130,7 @@ impl PublicKey {
         self.set
     }
 
-    /// A ciphertext, and the new shared secret that it gives the holder of the private key.
+    /// Returns a ciphertext and the new shared secret that it encapsulates.
     pub fn encapsulate(&self) -> Result<(Vec<u8>, Secret)> {
         let (mut ciphertext, mut secret) = (vec![0; self.set.ciphertext_length()], Secret::zeroed(SECRET));
         let (mut length, mut size) = (ciphertext.len(), SECRET);

@@ -1,5 +1,5 @@
-//! The implementation by AWS-LC: the same families and signatures as `portable`, through aws-lc-sys. Every handle lives
-//! in a small owner that frees it; every failure empties AWS-LC's error queue.
+//! The AWS-LC backend, through aws-lc-sys, with the same modules and signatures as `portable`. Every handle has an RAII
+//! wrapper, and every failure clears AWS-LC's error queue.
 #![allow(unsafe_code)]
 
 pub mod aes;
@@ -24,7 +24,7 @@ pub mod x25519;
 
 use strongroom_base::error::{Error, Result};
 
-/// AWS-LC's 1 is Ok; anything else is `error`, and the thread's error queue is emptied.
+/// Maps AWS-LC's return code 1 to `Ok`. Anything else clears the thread's error queue and returns `error`.
 fn check(code: std::os::raw::c_int, error: Error) -> Result<()> {
     if code == 1 {
         return Ok(());

@@ -7,7 +7,7 @@ use aws_lc_sys as aws;
 use strongroom_base::error::{Error, Result};
 
 owned!(
-    /// Room for intermediate results.
+    /// A BN_CTX: scratch space for intermediate results.
     Room,
     aws::BN_CTX,
     aws::BN_CTX_free

@@ -23,7 +23,7 @@ type RawOperation =
     unsafe extern "C" fn(*mut aws::RSA, *mut usize, *mut u8, usize, *const u8, usize, i32) -> i32;
 
 impl Handle {
-    /// One RSA operation with AWS-LC's padding. Answers how many bytes it wrote.
+    /// Runs one RSA operation with AWS-LC's padding, and returns the number of bytes written.
     fn run(
         &self,
         operation: RawOperation,
@@ -50,7 +50,7 @@ pub struct PrivateKey {
     rejection: [u8; 32],
 }
 
-/// AWS-LC asks after each step of the search for primes, which may take a minute. 0 ends it.
+/// The progress callback of the prime search, which may take a minute. Returning 0 cancels it.
 unsafe extern "C" fn is_wanted(_event: i32, _step: i32, _progress: *mut aws::BN_GENCB) -> i32 {
     client::waits().into()
 }
@@ -207,7 +207,8 @@ impl PublicKey {
         self.key.run(aws::RSA_encrypt, aws::RSA_NO_PADDING, input, out, Error::DataInvalid).map(drop)
     }
 
-    /// The contents of a signature under a padding: `SignatureLenRange` or `SignatureInvalid`.
+    /// Recovers the contents of a signature with the given padding. Fails with `SignatureLenRange` or
+    /// `SignatureInvalid`.
     fn opened(&self, padding: i32, signature: &[u8]) -> Result<Vec<u8>> {
         if signature.len() != self.length {
             return Err(Error::SignatureLenRange);

@@ -17,9 +17,9 @@ macro_rules! digest {
 
         impl Default for $name {
             fn default() -> Self {
-                // SAFETY: numbers only, for which zero is one.
+                // SAFETY: the context consists of integers, for which zero is valid.
                 let mut context = unsafe { std::mem::zeroed() };
-                // SAFETY: there is room for a context; this cannot fail.
+                // SAFETY: the pointer is to a whole context; this cannot fail.
                 unsafe { aws::$init(&mut context) };
                 $name(context)
             }
@@ -35,7 +35,7 @@ macro_rules! digest {
 
         impl Update for $name {
             fn update(&mut self, data: &[u8]) {
-                // SAFETY: a context that was begun; the length is the slice's own; this cannot fail.
+                // SAFETY: an initialised context; the length is that of the slice; this cannot fail.
                 unsafe { aws::$update(&mut self.0, data.as_ptr().cast(), data.len()) };
             }
         }
@@ -59,7 +59,7 @@ macro_rules! digest {
 
         impl FixedOutput for $name {
             fn finalize_into(mut self, out: &mut Output<Self>) {
-                // SAFETY: a context that was begun, and room for the digest; this cannot fail.
+                // SAFETY: an initialised context, and an output of the digest's size; this cannot fail.
                 unsafe { aws::$finish(out.as_mut_ptr(), &mut self.0) };
             }
         }

@@ -12,8 +12,8 @@ pub fn public(private: &[u8; 32]) -> [u8; 32] {
     public
 }
 
-/// 32 bytes. Zeros, which every private key agrees on with a point of small order, are
-/// `PublicKeyInvalid` (RFC 7748 §6.1).
+/// Returns the 32-byte shared secret. An all-zero result, caused by a small-order point, is `PublicKeyInvalid` (RFC
+/// 7748 §6.1).
 pub fn agree(private: &[u8; 32], peer: &[u8; 32]) -> Result<Secret> {
     let mut shared = Secret::zeroed(32);
     // SAFETY: three times 32 bytes.

@@ -1,5 +1,5 @@
-//! The primes of RFC 7919 and RFC 3526, put together as both define them: 64 ones, the binary digits of e or of π with
-//! a small number added, 64 ones.
+//! The primes of RFC 7919 and RFC 3526, constructed as both define them: 64 one bits, the binary digits of e or π plus
+//! a small offset, and 64 one bits.
 
 /// The first 8,064 binary digits of e and of π, in hexadecimal.
 const E: &str = "\
@@ -60,8 +60,7 @@ fn prime(bits: usize, digits: &str, added: u32) -> Vec<u8> {
     for (byte_of, pair) in prime[middle.clone()].iter_mut().zip(digits.as_bytes().chunks_exact(2)) {
         *byte_of = byte(pair);
     }
-    // The whole number is one less than a multiple of 2^64. That makes the ones at the end, and takes one from the
-    // digits.
+    // The prime is one less than a multiple of 2^64, which produces the trailing ones and borrows one from the digits.
     let mut carry = added - 1;
     for byte in prime[middle].iter_mut().rev() {
         carry += u32::from(*byte);

@@ -1,9 +1,8 @@
-//! Random cases for everything that both implementations do: they must give equal results and equal errors. By default
-//! each function runs for a third of a second. DIFFERENTIAL_CASES sets the number of cases instead (`ci/differential`:
-//! 10,000), and DIFFERENTIAL_SEED repeats a run. RSA keys and the randomness in signatures do not repeat: they come
-//! from the system.
+//! Randomised differential tests: both backends must return equal results and equal errors. By default each function
+//! runs for a third of a second. DIFFERENTIAL_CASES sets the number of cases instead (`ci/differential`: 10,000), and
+//! DIFFERENTIAL_SEED repeats a run. RSA keys and signature randomness come from the system, and do not repeat.
 //!
-//! To add a family, add a function that does one case to a file below, and its name to `storms!`.
+//! To add an algorithm, write a function for one case in a submodule, and add its name to `differential_tests!`.
 #![allow(clippy::unwrap_used)]
 #![allow(clippy::print_stdout)]
 
@@ -16,7 +15,7 @@ use pairs::*;
 use std::time::{Duration, Instant};
 use strongroom_base::dice::Dice;
 
-/// Random numbers, bytes and choices.
+/// A seeded generator of test inputs.
 struct Chance(Dice);
 
 impl Chance {
@@ -32,7 +31,7 @@ impl Chance {
     fn bytes(&mut self, length: usize) -> Vec<u8> {
         (0..length).map(|_| (self.next() >> 32) as u8).collect()
     }
-    /// Random bytes, `most` at most.
+    /// Returns up to `max` random bytes.
     fn up_to(&mut self, most: usize) -> Vec<u8> {
         let length = self.below(most + 1);
         self.bytes(length)

@@ -1,18 +1,18 @@
-//! The heap of this library. Everything that Rust code and AWS-LC allocate is left out of core dumps, and wiped when it
-//! is freed.
+//! The library's global allocator. Everything that Rust code and AWS-LC allocate is excluded from core dumps, and wiped
+//! when it is freed.
 //!
-//! This holds for all memory, not only for keys, because values leave accidental copies. For example, moving a large
-//! enum also copies the bytes that its variant does not use, and these may hold what an earlier call left on the stack.
+//! This covers all memory, not only keys, because values leave accidental copies. For example, moving a large enum also
+//! copies the bytes that its variant does not use, which may hold what an earlier call left on the stack.
 //!
-//! dlmalloc manages the blocks, in arenas with a lock each. The address of its stack decides which arena a thread
-//! prefers. So threads seldom wait for each other, and nothing is to be done when one ends. A block's arena is found by
-//! its address: an arena's segments are aligned to their size and begin with its number. Large blocks are mappings of
-//! their own. The heap is not locked into memory, because machines may allow too little of that; `Secret` is.
+//! dlmalloc manages the blocks, in arenas with a lock each. A thread picks its preferred arena by its stack address, so
+//! threads rarely contend and need no cleanup on exit. A block's arena is found by its address: segments are aligned to
+//! their size and begin with the arena's index. Large blocks get a separate mapping. Unlike `Secret`, the heap is not
+//! locked into memory, because the limit on locked memory may be too low.
 //!
-//! Rust ends the process when an allocation fails. To prevent this, the heap keeps some address space in reserve. A
-//! call that finds no memory left gives up the reserve, and finishes with it; no new call begins before there is a
-//! reserve again (`ffi::call`). Memory that may be longer than the reserve is requested with `try_reserve`, [`zeros`] or
-//! [`room_for`]. In a service, a call also needs room in its account's share (`owners`).
+//! Rust aborts when an allocation fails. To prevent this, the heap keeps an emergency reserve of address space. A call
+//! that runs out of memory releases the reserve and finishes with it; no new call begins until the reserve is restored
+//! (`call` in the `pkcs11` crate). Allocations that may exceed the reserve use `try_reserve`, [`try_zeroed_vec`] or
+//! [`check_allocation`]. In a service, a call must also fit its account's quota (`quota`).
 //!
 //! Nothing here may allocate, log, panic or take another lock.
 
@@ -34,12 +34,12 @@ static HEAP: Heap = Heap;
 const PAGE: usize = 4096;
 const ARENAS: usize = 16;
 const SEGMENT: usize = 1 << 20;
-/// Longer blocks are mappings of their own. A segment has room for a block of this length at any alignment up to it.
+/// Larger blocks get a separate mapping. A segment can hold a block of this size at any alignment up to it.
 const LARGEST: usize = 64 << 10;
-/// Where in its page a large block begins if it came from the C library, because there was no mapping. Mappings begin
-/// at a page, so `free_large` can tell them apart.
+/// The page offset of a large block that came from the C library because mmap failed. Mappings are page-aligned, so
+/// `free_large` can tell the two apart.
 const OFF_PAGE: usize = PAGE / 2;
-/// The reserve's length: a segment for each arena. It is never written, so it uses no memory until it is given up.
+/// The size of the emergency reserve: one segment per arena. It is never written, so it uses only address space.
 const RESERVE: usize = ARENAS * SEGMENT;
 
 /// The reserve; null while there is none.
@@ -55,7 +55,7 @@ static ALL: [Arena; ARENAS] = {
     all
 };
 
-/// Aligned so that two arenas share no cache line, for which two processors would wait.
+/// Aligned to avoid false sharing between arenas.
 #[repr(align(128))]
 struct Arena(Mutex<Dlmalloc<Segments>>);
 
@@ -77,14 +77,14 @@ struct Segments {
     number: usize,
 }
 
-/// The beginning of a segment. Its length keeps dlmalloc from joining neighbouring segments.
+/// The header of a segment. It also keeps dlmalloc from merging adjacent segments.
 #[repr(C, align(64))]
 struct Head {
     arena: usize,
     mapped: bool,
 }
 
-// SAFETY: gives out memory of its own, once, as long as it says.
+// SAFETY: returns fresh, exclusively owned memory of the reported length.
 unsafe impl dlmalloc::Allocator for Segments {
     fn alloc(&self, size: usize) -> (*mut u8, usize, u32) {
         const NONE: (*mut u8, usize, u32) = (null_mut(), 0, 0);
@@ -146,7 +146,7 @@ fn head(inside: *mut u8) -> *mut Head {
     inside.map_addr(|address| address & !(SEGMENT - 1)).cast()
 }
 
-/// New zero pages that no dump holds, if the kernel lets us; null when there are none.
+/// Maps zeroed pages, excluded from core dumps if the kernel allows. Returns null on failure.
 fn map(length: usize) -> *mut u8 {
     #[cfg(test)]
     if tests::NO_MAPPINGS.get() {
@@ -156,7 +156,7 @@ fn map(length: usize) -> *mut u8 {
     if !start.is_null() || length > RESERVE {
         return start;
     }
-    // Then tries again even if there was no reserve: another thread may have given it up just now.
+    // Retry even if there was no reserve, because another thread may have just released it.
     give_up_reserve();
     map_once(length)
 }
@@ -186,7 +186,8 @@ fn give_up_reserve() {
     }
 }
 
-/// Whether a call will certainly get the memory that it needs, large blocks aside. Makes a reserve if there is none.
+/// Whether a call is guaranteed the memory that it needs, apart from large blocks. Restores the reserve if it is
+/// missing.
 #[inline]
 pub fn has_reserve() -> bool {
     owners::may_have(0) && has_space()
@@ -210,8 +211,8 @@ fn make_reserve() -> bool {
     true
 }
 
-/// `HostMemory` if there is no memory for a block of this length now. For a large block this asks the kernel: the C
-/// library may have some memory left over, and would say yes again and again while everything else is used up.
+/// Returns `HostMemory` if a block of this length cannot be allocated now. For a large block it probes the kernel,
+/// because the C library could keep succeeding from leftover memory while everything else is exhausted.
 pub fn room_for(length: usize) -> Result<()> {
     if !owners::may_have(length) {
         return Err(Error::HostMemory);
@@ -232,7 +233,7 @@ pub fn room_for(length: usize) -> Result<()> {
     found.map_err(|_| Error::HostMemory)
 }
 
-/// So many zeros. `HostMemory` if there is no memory for them.
+/// Allocates `length` zero bytes, or returns `HostMemory`.
 pub fn zeros(length: usize) -> Result<Vec<u8>> {
     if length > LARGEST {
         room_for(length)?;
@@ -241,7 +242,7 @@ pub fn zeros(length: usize) -> Result<Vec<u8>> {
     if length == 0 {
         return Ok(Vec::new());
     }
-    // SAFETY: the layout is not empty, and the one with which a vector of this capacity gives its memory back.
+    // SAFETY: the layout is not empty, and matches the one with which a vector of this capacity deallocates.
     unsafe {
         let start = std::alloc::alloc_zeroed(layout);
         if start.is_null() { Err(Error::HostMemory) } else { Ok(Vec::from_raw_parts(start, length, length)) }
@@ -273,13 +274,13 @@ fn map_aligned(length: usize) -> *mut u8 {
 
 /// Zeroes memory that is about to be free.
 unsafe fn wipe(start: *mut u8, size: usize) {
-    // SAFETY: the caller owns so many bytes.
+    // SAFETY: the caller owns `size` bytes at `start`.
     unsafe { start.write_bytes(0, size) }
     // Lets the compiler assume that somebody reads the zeros, so that it does not remove the writes.
     std::hint::black_box(start);
 }
 
-/// An arena that no other thread is using: mostly the one that this thread had last.
+/// Locks an uncontended arena if there is one, starting with this thread's preferred arena.
 fn arena() -> Held {
     let mark = 0u8;
     // Stacks are mostly at least a megabyte apart; if not, two threads prefer the same arena.
@@ -297,7 +298,7 @@ fn arena() -> Held {
 pub struct Heap;
 
 impl Heap {
-    /// Called when an arena got no new segment: looks for free room in all arenas.
+    /// Searches all arenas for free space, after one failed to get a new segment.
     #[cold]
     fn rest(size: usize, align: usize) -> *mut u8 {
         // SAFETY: as in `alloc`.
@@ -324,8 +325,8 @@ impl Heap {
     #[cold]
     #[inline(never)]
     unsafe fn free_large(start: *mut u8, size: usize) {
-        // SAFETY: what `large` made, given back once. The kernel wipes pages that it takes back. But it may lack what
-        // it needs to take them out of the middle of a mapping: then they are wiped here, and lost.
+        // SAFETY: a block from `alloc_large`, freed once. The kernel wipes unmapped pages. If munmap fails, as it can
+        // in the middle of a mapping, they are wiped here and leaked.
         unsafe {
             if start.addr().is_multiple_of(PAGE) {
                 if libc::munmap(start.cast(), size.next_multiple_of(PAGE)) != 0 {
@@ -349,7 +350,7 @@ unsafe impl GlobalAlloc for Heap {
     #[inline(never)]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         if layout.align() > OFF_PAGE {
-            // SAFETY: the caller's promise. Nothing of ours asks for it.
+            // SAFETY: guaranteed by the caller. None of our code requests such an alignment.
             return unsafe { System.alloc(layout) };
         }
         let (size, align) = (layout.size() + MARK, layout.align());
@@ -364,14 +365,14 @@ unsafe impl GlobalAlloc for Heap {
             }
         }
         if !start.is_null() {
-            // SAFETY: the block was made with room for the mark.
+            // SAFETY: the block was allocated with space for the owner tag.
             unsafe { owners::mark(start, layout.size()) };
         }
         start
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        // SAFETY: the caller's promise; the block has so many bytes.
+        // SAFETY: guaranteed by the caller; the block has `layout.size()` bytes.
         unsafe {
             if layout.align() > OFF_PAGE {
                 return System.alloc_zeroed(layout);
@@ -387,7 +388,7 @@ unsafe impl GlobalAlloc for Heap {
 
     #[inline(never)]
     unsafe fn dealloc(&self, start: *mut u8, layout: Layout) {
-        // SAFETY: the caller's promise: a block of this heap and layout, given back once.
+        // SAFETY: the caller guarantees a block of this heap and layout, freed once.
         unsafe {
             if layout.align() > OFF_PAGE {
                 wipe(start, layout.size());
@@ -404,7 +405,7 @@ unsafe impl GlobalAlloc for Heap {
 
     unsafe fn realloc(&self, start: *mut u8, layout: Layout, size: usize) -> *mut u8 {
         let large = layout.size() > LARGEST && size > LARGEST && layout.align() <= OFF_PAGE;
-        // SAFETY: the caller's promise: the new size is one that a layout of this alignment can have.
+        // SAFETY: the caller guarantees that the new size is valid for this alignment.
         unsafe {
             if large && start.addr().is_multiple_of(PAGE) {
                 let lengths = [layout.size(), size].map(|size| (size + MARK).next_multiple_of(PAGE));

@@ -1,4 +1,4 @@
-//! AES-128/192/256: unpadded block modes, GCM and CMAC; the other modes beside it.
+//! AES-128/192/256 through RustCrypto: unpadded block modes, GCM and CMAC. CCM, key wrap and XTS are in submodules.
 
 pub mod ccm;
 pub mod key_wrap;
@@ -191,8 +191,8 @@ impl BlockCipher {
         Ok(Self { schedule, direction, chain, left: parts::counter_room(mode, iv) })
     }
 
-    /// `input` and `out` have the same length; whole blocks but for CTR. A CTR whose counter
-    /// would wrap within counter_bits is `DataLenRange`.
+    /// Processes `input` into `out` of the same length; whole blocks in ECB and CBC. Returns `DataLenRange` if a CTR
+    /// counter would wrap within `counter_bits`.
     pub fn update(&mut self, input: &[u8], out: &mut [u8]) -> Result<()> {
         if input.len() != out.len() {
             return Err(Error::GeneralError);
@@ -325,7 +325,7 @@ pub struct GcmStream {
 }
 
 impl GcmStream {
-    /// Encrypts a whole message: `out` gets the ciphertext, then as much of the tag as it has room for.
+    /// Encrypts a whole message. `out` receives the ciphertext, then as much of the tag as fits.
     pub fn seal(&mut self, plain: &[u8], out: &mut [u8]) -> Result<()> {
         let (body, tag) = out.split_at_mut_checked(plain.len()).ok_or(Error::GeneralError)?;
         self.update(plain, body)?;
@@ -406,7 +406,7 @@ impl Cmac {
     }
 }
 
-/// One block. For more of them, [`BlockCipher`] is faster.
+/// Encrypts a single block. For more, [`BlockCipher`] is faster.
 pub fn encrypt_block(key: &[u8], block: &[u8; 16]) -> Result<[u8; 16]> {
     let mut blocks = [Block::from(*block)];
     Schedule::new(key)?.encrypt(&mut blocks);

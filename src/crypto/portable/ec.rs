@@ -123,7 +123,7 @@ curves! {
 }
 
 impl PrivateKey {
-    /// A new random key: its scalar, field_length bytes, by rejection.
+    /// Generates a random private scalar of `field_length` bytes, by rejection sampling.
     pub fn generate(curve: Curve) -> Result<Secret> {
         loop {
             let mut scalar = Secret::zeroed(curve.field_length());

@@ -24,7 +24,7 @@ impl PrivateKey {
     pub fn public(&self) -> [u8; 32] {
         self.0.verifying_key().to_bytes()
     }
-    /// Pure.
+    /// Signs with pure Ed25519.
     pub fn sign(&self, message: &[u8], signature: &mut [u8; 64]) -> Result<()> {
         self.sign_as(&EdScheme::Pure, message, signature)
     }
@@ -43,14 +43,14 @@ impl PrivateKey {
 }
 
 impl PublicKey {
-    /// From a point of the curve, 32 bytes. `AttributeValueInvalid` for other bytes, and for a point of small order:
-    /// anybody can make signatures that it verifies.
+    /// Parses a 32-byte public key. Returns `AttributeValueInvalid` if it is not a point on the curve, or has small
+    /// order, which would let anyone forge signatures.
     pub fn new(public: &[u8]) -> Result<Self> {
         let public: &[u8; 32] = public.try_into().map_err(|_| Error::AttributeValueInvalid)?;
         let key = VerifyingKey::from_bytes(public).ok().filter(|key| !key.is_weak());
         key.map(Self).ok_or(Error::AttributeValueInvalid)
     }
-    /// Pure; `SignatureInvalid`, or `SignatureLenRange` when not 64 bytes.
+    /// Verifies a pure Ed25519 signature. Fails with `SignatureInvalid`, or `SignatureLenRange` if it is not 64 bytes.
     pub fn verify(&self, message: &[u8], signature: &[u8]) -> Result<()> {
         self.verify_as(&EdScheme::Pure, message, signature)
     }
@@ -71,9 +71,9 @@ impl PublicKey {
 /// A public key, a message, and the signature to check.
 pub type Signed<'a> = ([u8; 32], &'a [u8], [u8; 64]);
 
-/// Whether all signatures are valid (pure), in a third of the time that checking each one takes. `false` does not show
-/// which one is invalid. If a signer used points of small order on purpose, it may accept a signature that
-/// [`PublicKey::verify`] refuses.
+/// Batch-verifies pure Ed25519 signatures, in a third of the time of individual checks. `false` does not show which one
+/// is invalid. If a signer deliberately used small-order points, it may accept a signature that [`PublicKey::verify`]
+/// rejects.
 pub fn verify_all(signed: &[Signed<'_>]) -> bool {
     let mut known: BTreeMap<[u8; 32], VerifyingKey> = BTreeMap::new();
     let mut keys = Vec::with_capacity(signed.len());

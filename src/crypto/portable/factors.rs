@@ -9,7 +9,7 @@ const BASES: [u8; 32] = [
     107, 109, 113, 127, 131,
 ];
 
-/// `None` when n, e and d do not belong together.
+/// Recovers p and q. Returns `None` if n, e and d are inconsistent.
 pub fn factors(n: &BoxedUint, e: &BoxedUint, d: &BoxedUint) -> Option<[BoxedUint; 2]> {
     let params = BoxedMontyParams::new(Odd::new(n.clone()).into_option()?);
     let one = BoxedMontyForm::one(&params);
@@ -34,7 +34,7 @@ pub fn factors(n: &BoxedUint, e: &BoxedUint, d: &BoxedUint) -> Option<[BoxedUint
         if squared != one {
             return None;
         }
-        // A root of 1 other than 1 and -1: subtract one, and one of the primes divides it.
+        // For a nontrivial square root of 1, gcd(root - 1, n) is one of the primes.
         if root != one && root != -&one {
             let less = root.retrieve().wrapping_sub(BoxedUint::one_with_precision(n.bits_precision()));
             let prime = NonZero::new(less.gcd(n)).into_option()?;

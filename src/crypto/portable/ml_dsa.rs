@@ -6,7 +6,7 @@ use crate::stack::with_room;
 use ml_dsa::{ExpandedSigningKey, MlDsa44, MlDsa65, MlDsa87, MlDsaParams, Signature, VerifyingKey};
 use strongroom_base::error::{Error, Result};
 
-/// A private key of any set.
+/// A private key of any parameter set.
 trait Signs: Send + Sync {
     fn expanded(&self) -> Secret;
     fn public(&self) -> Vec<u8>;
@@ -14,7 +14,7 @@ trait Signs: Send + Sync {
     fn sign(&self, what: &Representative, deterministic: bool) -> Option<Vec<u8>>;
 }
 
-/// A public key of any set.
+/// A public key of any parameter set.
 trait Verifies: Send + Sync {
     fn verify(&self, what: &Representative, signature: &[u8]) -> bool;
 }
@@ -80,7 +80,7 @@ fn in_range(set: Set, expanded: &[u8]) -> bool {
 pub struct PrivateKey(Box<dyn Signs>);
 
 impl PrivateKey {
-    /// 32 bytes, else `AttributeValueInvalid`.
+    /// Expands a 32-byte seed. Returns `AttributeValueInvalid` for another length.
     pub fn from_seed(set: Set, seed: &[u8]) -> Result<Self> {
         let seed = seed.try_into().map_err(|_| Error::AttributeValueInvalid)?;
         Ok(Self(with_room(|| match set {
@@ -90,8 +90,8 @@ impl PrivateKey {
         })))
     }
 
-    /// Parts that do not belong together are `AttributeValueInvalid`. Wrong coefficients of s2 or wrong low bits of t
-    /// are noticed only if they show in a trial signature.
+    /// Parses an expanded key. Returns `AttributeValueInvalid` if its components are inconsistent. Wrong coefficients
+    /// of s2 or wrong low bits of t are detected only if they affect a trial signature.
     pub fn from_expanded(set: Set, expanded: &[u8]) -> Result<Self> {
         if expanded.len() != set.private_length() || !in_range(set, expanded) {
             return Err(Error::AttributeValueInvalid);
@@ -148,7 +148,7 @@ impl PublicKey {
         key.map(Self).ok_or(Error::AttributeValueInvalid)
     }
 
-    /// `SignatureInvalid`.
+    /// Verifies a signature, or returns `SignatureInvalid`.
     pub fn verify(&self, what: &Representative, signature: &[u8]) -> Result<()> {
         if with_room(|| self.0.verify(what, signature)) { Ok(()) } else { Err(Error::SignatureInvalid) }
     }

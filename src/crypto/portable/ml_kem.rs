@@ -9,7 +9,7 @@ use ml_kem::{MlKem512, MlKem768, MlKem1024};
 use strongroom_base::error::{Error, Result};
 use zeroize::{Zeroize, Zeroizing};
 
-/// A private key of any set.
+/// A private key of any parameter set.
 trait Decapsulates: Send + Sync {
     fn expanded(&self) -> Secret;
     fn public(&self) -> Vec<u8>;
@@ -17,7 +17,7 @@ trait Decapsulates: Send + Sync {
     fn decapsulate(&self, ciphertext: &[u8]) -> Option<Secret>;
 }
 
-/// A public key of any set.
+/// A public key of any parameter set.
 trait Encapsulates: Send + Sync {
     fn encapsulate(&self, randomness: &B32) -> (Vec<u8>, Secret);
 }
@@ -83,14 +83,14 @@ pub struct PrivateKey {
 }
 
 impl PrivateKey {
-    /// 64 bytes, else `AttributeValueInvalid`.
+    /// Expands a 64-byte seed. Returns `AttributeValueInvalid` for another length.
     pub fn from_seed(set: Set, seed: &[u8]) -> Result<Self> {
         let seed = seed.try_into().map_err(|_| Error::AttributeValueInvalid)?;
         Ok(Self { set, key: from_seed(set, seed) })
     }
 
-    /// Parts that do not belong together are `AttributeValueInvalid`: the key must get back the secret that its public
-    /// half encapsulates.
+    /// Parses an expanded key, and checks it with an encapsulation round trip. Returns `AttributeValueInvalid` if its
+    /// components are inconsistent.
     pub fn from_expanded(set: Set, expanded: &[u8]) -> Result<Self> {
         let key = from_expanded(set, expanded).ok_or(Error::AttributeValueInvalid)?;
         let key = Self { set, key };
@@ -131,7 +131,7 @@ impl PublicKey {
         self.set
     }
 
-    /// A ciphertext, and the new shared secret that it gives the holder of the private key.
+    /// Returns a ciphertext and the new shared secret that it encapsulates.
     pub fn encapsulate(&self) -> Result<(Vec<u8>, Secret)> {
         let mut randomness = Zeroizing::new(B32::default());
         super::random::fill(&mut randomness)?;

@@ -1,6 +1,5 @@
-//! The implementation by RustCrypto: for the build without AWS-LC, and for the differential tests, which compare AWS-LC
-//! with it. Its RSA private operations are not for network-facing use (RUSTSEC-2023-0071); docs/decisions.md says why
-//! it is here all the same.
+//! The RustCrypto backend, for the build without AWS-LC and for the differential tests against AWS-LC. Its RSA private
+//! operations are not for network-facing use (RUSTSEC-2023-0071); docs/decisions.md explains why it is included anyway.
 
 pub mod aes;
 pub mod chacha20_poly1305;

@@ -36,7 +36,7 @@ fn write(number: &BoxedUint, out: &mut [u8]) -> Result<()> {
     Ok(())
 }
 
-/// An input block as a number below n.
+/// Parses an input block as an integer, which must be below n.
 fn below(block: &[u8], key: &impl PublicKeyParts, length: usize) -> Result<BoxedUint> {
     if block.len() != length {
         return Err(Error::DataLenRange);

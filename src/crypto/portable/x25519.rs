@@ -11,8 +11,8 @@ pub fn public(private: &[u8; 32]) -> [u8; 32] {
     x25519(*private, X25519_BASEPOINT_BYTES)
 }
 
-/// 32 bytes. Zeros, which every private key agrees on with a point of small order, are
-/// `PublicKeyInvalid` (RFC 7748 §6.1).
+/// Returns the 32-byte shared secret. An all-zero result, caused by a small-order point, is `PublicKeyInvalid` (RFC
+/// 7748 §6.1).
 pub fn agree(private: &[u8; 32], peer: &[u8; 32]) -> Result<Secret> {
     let shared = Zeroizing::new(x25519(*private, *peer));
     if bool::from(shared.ct_eq(&[0; 32])) {

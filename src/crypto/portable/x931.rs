@@ -23,15 +23,14 @@ fn factor_bits(modulus_bits: u32) -> u32 {
     }
 }
 
-/// A random number of at most so many bits.
+/// Returns a random number of at most `bits` bits.
 fn random(bits: u32) -> Result<BoxedUint> {
     let mut bytes = vec![0; bits.div_ceil(8) as usize];
     random::fill(&mut bytes)?;
     Ok(number(&bytes).shr(8 * bytes.len() as u32 - bits))
 }
 
-/// The first prime of an arithmetic progression. `None` if the numbers outgrow their room, or if no prime comes for
-/// long.
+/// Returns the first prime in an arithmetic progression, or `None` on overflow or after too many candidates.
 fn search(start: BoxedUint, step: &BoxedUint, rounds: FipsOptions) -> Option<BoxedUint> {
     let mut candidate = start;
     for _ in 0..20 * candidate.bits_precision() {
@@ -43,7 +42,7 @@ fn search(start: BoxedUint, step: &BoxedUint, rounds: FipsOptions) -> Option<Box
     None
 }
 
-/// A prime of exactly so many bits.
+/// Generates an auxiliary prime of exactly `bits` bits.
 fn factor(bits: u32) -> Result<BoxedUint> {
     loop {
         let ends = BoxedUint::one_with_precision(bits).shl(bits - 1) | BoxedUint::one_with_precision(bits);
@@ -65,7 +64,8 @@ impl Prime {
         Self::beside([factor(factor_bits(2 * bits))?, factor(factor_bits(2 * bits))?], bits, exponent)
     }
 
-    /// A prime whose neighbours below and above have these prime factors (FIPS 186-4 C.9). `bits` is a multiple of 64.
+    /// Generates a prime p such that p - 1 and p + 1 have these prime factors (FIPS 186-4 C.9). `bits` is a multiple of
+    /// 64.
     fn beside(factors: [BoxedUint; 2], bits: u32, exponent: &BoxedUint) -> Result<Self> {
         let one = BoxedUint::one_with_precision(bits);
         let [below, above] = factors.each_ref().map(|factor| factor.resize_unchecked(bits));

@@ -46,7 +46,7 @@ fn point(bytes: &[u8]) -> Cow<'_, [u8]> {
     }
 }
 
-/// The bytes of an attribute in the form that keys hold.
+/// Converts the bytes of an attribute to the canonical form in which keys store them.
 fn held(kind: AttributeType, bytes: &[u8]) -> Cow<'_, [u8]> {
     if kind == CKA_EC_POINT { point(bytes) } else { Cow::Borrowed(plain(kind, bytes)) }
 }
@@ -70,7 +70,7 @@ pub fn query(template: &Template) -> Vec<Term> {
     INDEXED.iter().filter_map(|kind| given(kind).and_then(|(kind, value)| term(*kind, value))).collect()
 }
 
-/// Whether different bytes mean the same number or the same point.
+/// Whether two different encodings represent the same number or point.
 fn means_the_same(object: &Object, kind: AttributeType, value: &[u8], wanted: &[u8]) -> bool {
     // CKA_VALUE is a number in Diffie-Hellman and elliptic curve keys, and in no others.
     if kind == CKA_VALUE && matches!(object.key_type(), Some(CKK_DH | CKK_EC)) {

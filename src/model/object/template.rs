@@ -1,7 +1,7 @@
-//! From a caller's template to a complete object, by the rows in `rules`.
+//! Builds a complete object from a caller's template, applying the attribute rules in `rules`.
 //!
-//! A [`Draft`] is a template that passed the rules and has its defaults, but no key material yet.
-//! [`Draft::complete`] adds the material, which comes from the mechanism or from the check of an imported key.
+//! An [`ObjectBuilder`] is a validated template with its defaults, but no key material yet. [`ObjectBuilder::complete`]
+//! adds the material, which comes from the mechanism or from validating an imported key.
 
 mod recent;
 #[cfg(test)]
@@ -20,21 +20,21 @@ use recent::{Made, Wanted};
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::{Hash, pkcs8};
 
-/// How an object comes into being. This decides CKA_LOCAL, CKA_ALWAYS_SENSITIVE and CKA_NEVER_EXTRACTABLE, and
-/// which attributes the template must and may not have.
+/// How an object is created. This determines CKA_LOCAL, CKA_ALWAYS_SENSITIVE and CKA_NEVER_EXTRACTABLE, and which
+/// attributes the template must and must not have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Origin {
     Created,
     Generated,
     Unwrapped,
-    /// From a base key. The fields say what that key was: always sensitive, never extractable.
+    /// Derived from a base key. The fields are that key's CKA_ALWAYS_SENSITIVE and CKA_NEVER_EXTRACTABLE.
     Derived {
         always_sensitive: bool,
         never_extractable: bool,
     },
 }
 
-/// Who makes or changes an object. Only officers may set some attributes (CKA_TRUSTED).
+/// The role of the caller that creates or changes an object. Only officers may set some attributes (CKA_TRUSTED).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Asker {
     Public,
@@ -49,7 +49,7 @@ pub struct Draft {
     origin: Origin,
 }
 
-/// Names the attribute that an error is about, for the log and the call trace.
+/// Returns a function that adds the attribute's name to an error, for the log and the call trace.
 fn about(kind: AttributeType) -> impl Fn(Error) -> Error {
     move |error| error.because(format_args!("{} in the template", named(kind)))
 }
@@ -86,10 +86,11 @@ fn may_give(rule: &Rule, value: &Value, origin: Origin, asker: Asker) -> Result<
     Ok(())
 }
 
-/// Most secret keys have no more attributes that are not CK_BBOOL. The heap is slower from 256 bytes on.
+/// The initial attribute capacity. Most secret keys have no more non-boolean attributes than this, and allocation is
+/// slower from 256 bytes on.
 const USUAL: usize = 6;
 
-/// Gives each attribute that the caller left out its default. `TemplateIncomplete` if it may not be left out.
+/// Sets the default of each omitted attribute. Returns `TemplateIncomplete` if a required one is missing.
 fn fill(object: &mut Object, rows: Rules, origin: Origin) -> Result<()> {
     let needs = match origin {
         Origin::Created => rules::CREATE,
@@ -118,9 +119,9 @@ fn fill(object: &mut Object, rows: Rules, origin: Origin) -> Result<()> {
     Ok(())
 }
 
-/// Makes a session's key public if nobody is logged in, because it cannot be private, unless the template says
-/// otherwise. The standard leaves this default to the token. OpenSSL's provider brings keys like this, and derives from
-/// them. New keys need a login: a program that asks for one may have forgotten it.
+/// Defaults CKA_PRIVATE to false for a session key when nobody is logged in, since it could not be private. The
+/// standard leaves this default to the token, and OpenSSL's provider imports keys this way to derive from them.
+/// Generated keys still need a login, because the program may simply have forgotten to log in.
 fn public_unless_said(object: &mut Object, origin: Origin, asker: Asker) {
     let said = object.get(CKA_PRIVATE).is_some() || object.flag(CKA_ALWAYS_AUTHENTICATE);
     if asker == Asker::Public && origin != Origin::Generated && !object.is_token() && !said {
@@ -128,8 +129,8 @@ fn public_unless_said(object: &mut Object, origin: Origin, asker: Asker) {
     }
 }
 
-/// Makes a secret key readable that a program brings into a session to derive from, unless the template protects it.
-/// The program has the value anyway, and from a hidden key it would get only keys that it cannot read.
+/// Makes a secret session key that is imported for derivation readable, unless the template protects it. The program
+/// knows the value anyway, and could not read keys derived from an unreadable key.
 fn open_unless_protected(object: &mut Object) {
     let protects = [(CKA_SENSITIVE, true), (CKA_EXTRACTABLE, false), (CKA_WRAP_WITH_TRUSTED, true)]
         .iter()
@@ -140,8 +141,8 @@ fn open_unless_protected(object: &mut Object) {
     }
 }
 
-/// Gives a half of a key pair in the file a CKA_ID if the caller chose none: the SHA-1 of the public key, as for
-/// certificates. Many programs find a certificate's key by that alone.
+/// Gives a public or private token key a default CKA_ID: the SHA-1 of the public key, as for certificates. Many
+/// programs find a certificate's key by that alone.
 fn name_pair(object: &mut Object) {
     let is_half = matches!(object.class(), CKO_PUBLIC_KEY | CKO_PRIVATE_KEY) && object.is_token();
     if is_half
@@ -153,7 +154,7 @@ fn name_pair(object: &mut Object) {
 }
 
 impl Draft {
-    /// [`Draft::checked`], or the last draft once more.
+    /// Validates a template with [`ObjectBuilder::validate`], or reuses the cached result for a recent identical one.
     pub fn new(
         origin: Origin,
         class: Option<u64>,
@@ -220,8 +221,8 @@ impl Draft {
         Ok(draft)
     }
 
-    /// Sets what follows from the other attributes: those that a certificate contains, and the flags that the token
-    /// computes. The values of certificates and data objects become plain bytes.
+    /// Sets the computed attributes: those parsed from a certificate, and the flags that the token maintains. The
+    /// values of certificates and data objects are converted to non-secret bytes.
     fn set_derived(&mut self, class: u64) -> Result<()> {
         let object = &mut self.object;
         if (class == CKO_CERTIFICATE || class == CKO_DATA)
@@ -237,8 +238,7 @@ impl Draft {
             return Ok(());
         }
         validity::check(object)?;
-        // The key asks its user for a PIN at each use. A public object is open to everybody, so it has no such
-        // user.
+        // CKA_ALWAYS_AUTHENTICATE requires the user's PIN at each use, but a public object has no such user.
         if object.flag(CKA_ALWAYS_AUTHENTICATE) && !object.is_private() {
             return Err(Error::TemplateInconsistent);
         }
@@ -283,8 +283,8 @@ impl Draft {
     }
 }
 
-/// Whether the asker may not modify an object: CKA_MODIFIABLE is false, or it is a certificate that an officer
-/// trusts (§4.6.2).
+/// Whether the caller cannot modify an object: CKA_MODIFIABLE is false, or it is a trusted certificate and the caller
+/// is not an officer (§4.6.2).
 fn fixed(object: &Object, asker: Asker) -> bool {
     let trusted = object.class() == CKO_CERTIFICATE && object.flag(CKA_TRUSTED);
     !object.flag(CKA_MODIFIABLE) || trusted && asker != Asker::Officer
@@ -305,16 +305,15 @@ fn may_change(object: &Object, rule: &Rule, how: u32, to: &Value, asker: Asker) 
         || rule.has(rules::STAYS_FALSE) && *to == Value::Bool(false);
     let back = rule.has(rules::STAYS_TRUE | rules::STAYS_FALSE) && !one_way;
     let erased = rule.has(rules::ERASE) && to.bytes().is_some_and(<[u8]>::is_empty);
-    // An officer trusted the key with the uses it had then. A key that a newer version replaced gets no new uses at
-    // all.
+    // An officer's trust covers only the usages that the key had at the time. A retired key can gain no usages at all.
     let new_use = rule.has(rules::USE) && *to == Value::Bool(true);
     let (trusted, retired) = (object.flag(CKA_TRUSTED), object.flag(CKA_STRONGROOM_RETIRED));
-    // Copying is no way around CKA_MODIFIABLE. The copy of an object that may not be modified may be stored
-    // elsewhere and be better protected, nothing else.
+    // Copying must not bypass CKA_MODIFIABLE. A copy of an unmodifiable object may only be stored elsewhere or be more
+    // strictly protected.
     let around = fixed(object, asker) && rule.has(rules::CHANGE | rules::ERASE) && !one_way;
     let officers = rule.has(rules::OFFICER) || new_use && trusted;
     let longer = rule.kind == CKA_END_DATE && !version::may_end(object, to);
-    // A use of the copy is a use of the key.
+    // A copy must not escape the auditing of the original.
     let unseen = rule.kind == CKA_STRONGROOM_AUDIT_USE && how == rules::COPY && *to == Value::Bool(false);
     let refused = back || around || new_use && retired || longer || unseen || !officer && officers;
     if refused || !(rule.has(how) || erased) { Err(Error::AttributeReadOnly) } else { Ok(()) }
@@ -329,8 +328,8 @@ fn changed(object: &Object, changes: Template, how: u32, asker: Asker) -> Result
             return Err(about(*kind)(Error::TemplateInconsistent));
         }
         may_change(object, rule, how, value, asker).map_err(about(*kind))?;
-        // An attribute that may change is never key material. CKA_VALUE of a data object comes as a secret, and is
-        // plain bytes.
+        // A modifiable attribute is never key material. CKA_VALUE of a data object arrives as a secret, and is stored
+        // as plain bytes.
         result.set(
             *kind,
             match value {
@@ -359,9 +358,9 @@ pub fn modify(object: &Object, changes: Template, asker: Asker) -> Result<Object
     changed(object, changes, rules::CHANGE, asker)
 }
 
-/// The object that C_CopyObject makes. `ActionProhibited` if CKA_COPYABLE is false, and for a suspended key,
-/// because another user could resume the copy. A copy is not a version of the key. The copy of a replaced key can
-/// do no more than that key.
+/// Returns the object that C_CopyObject creates. Returns `ActionProhibited` if CKA_COPYABLE is false, and for a
+/// suspended key, because another user could resume the copy. A copy is not a version of the key. A copy of a retired
+/// key can do no more than the original.
 pub fn copy(object: &Object, changes: Template, asker: Asker) -> Result<Object> {
     if !object.flag(CKA_COPYABLE) || object.flag(CKA_STRONGROOM_SUSPENDED) {
         return Err(Error::ActionProhibited);

@@ -1,8 +1,9 @@
-//! Trust in a certificate, use by use (CKO_TRUST, PKCS#11 3.2 §4.7). NSS stores a user's choices in such objects.
+//! Rules for trust objects, which record the trust in a certificate per purpose (CKO_TRUST, PKCS#11 3.2 §4.7). NSS
+//! stores a user's choices in them.
 //!
-//! A program may accept a server because of a trust object. So one that everybody can see must come from an
-//! officer, as CKA_TRUSTED does. A user's trust object counts for that user alone: it is private even if the
-//! template does not say so, although the standard's default is public.
+//! A program may accept a server because of a trust object, so a public one must come from an officer, as CKA_TRUSTED
+//! does. A user's trust object applies only to that user: it defaults to private, although the standard's default is
+//! public.
 
 use super::template::Asker;
 use super::{AttributeType, Object, Value};
@@ -31,8 +32,8 @@ pub fn fill(object: &mut Object, asker: Asker) {
     }
 }
 
-/// `AttributeValueInvalid` if a value is no CK_TRUST. `TemplateIncomplete` for trust in a certificate that no hash
-/// identifies. `AttributeReadOnly` if a user makes a trust object that everybody can see.
+/// Validates a trust object. Returns `AttributeValueInvalid` if a value is not a CK_TRUST, `TemplateIncomplete` if it
+/// grants trust without a certificate hash, and `AttributeReadOnly` if a non-officer makes a public token object.
 pub fn check(object: &Object, asker: Asker) -> Result<()> {
     let said = USES.map(|kind| object.number(kind).unwrap_or(UNKNOWN));
     if said.iter().any(|trust| *trust > LAST) {

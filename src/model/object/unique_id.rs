@@ -1,7 +1,7 @@
-//! CKA_UNIQUE_ID: 16 bytes, read as text in the form of a UUID.
+//! CKA_UNIQUE_ID: 16 bytes, presented as text in the form of a UUID.
 //!
-//! Programs make many session keys whose id nobody reads, so such an object has the bytes, and the text is written when
-//! somebody reads it. Objects in the file have the text stored.
+//! Programs create many session keys whose ID is never read, so session objects keep the bytes and format them on
+//! demand. Token objects store the text.
 
 use super::{Object, Value};
 use cryptoki_sys::CKA_UNIQUE_ID;
@@ -26,7 +26,7 @@ impl Object {
         if self.is_token() {
             self.set(CKA_UNIQUE_ID, Value::Bytes(text(&id).to_vec()));
         } else {
-            // The copy of an object in the file has that one's text.
+            // A copy of a token object still carries the original's ID text.
             self.take(CKA_UNIQUE_ID);
             self.id_in_memory = Some(id);
         }

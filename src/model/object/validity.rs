@@ -23,7 +23,7 @@ pub struct Validity {
 const RECIPIENT: [AttributeType; 5] =
     [CKA_VERIFY, CKA_VERIFY_RECOVER, CKA_DECRYPT, CKA_UNWRAP, CKA_DECAPSULATE];
 
-/// Why a key is not used today.
+/// Why a key cannot be used today.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outside {
     NotYet,
@@ -31,8 +31,8 @@ pub enum Outside {
 }
 
 impl Validity {
-    /// `None` for an object without dates, and for anything but a key. A date that is no day, which only another
-    /// version can have stored, counts as not reached yet (start) or as over (end).
+    /// Returns `None` for an object without dates, and for anything but a key. An invalid date, which only another
+    /// software version can have stored, counts as not yet reached (start) or as expired (end).
     pub fn of(object: &Object) -> Option<Validity> {
         let date = |kind| match object.get(kind) {
             Some(Value::Date(date)) if object.key_type().is_some() => *date,
@@ -59,8 +59,8 @@ impl Validity {
     }
 }
 
-/// Checks an object's dates. `AttributeValueInvalid` if one is no day, `TemplateInconsistent` if they are in the
-/// wrong order.
+/// Validates an object's dates: `AttributeValueInvalid` if one is invalid, `TemplateInconsistent` if the start is after
+/// the end.
 pub fn check(object: &Object) -> Result<()> {
     let date = |kind| match object.get(kind) {
         Some(Value::Date(Some(date))) => day(date).map(Some).ok_or(Error::AttributeValueInvalid),

@@ -1,11 +1,11 @@
-//! Versions of a key: what a replaced version can still do, and what the next one is like.
+//! Key versions: what a retired version can still do, and how the next version is formed.
 //!
 //! All versions of a key carry CKA_STRONGROOM_SERIES, the CKA_UNIQUE_ID of the first version, and are numbered by
-//! CKA_STRONGROOM_VERSION. Programs find keys by label, by CKA_ID or by both. So both names go together to the version
-//! that takes the key's place, and to its certificate. The version before gets names of its own ([`rename`]). The
-//! exception is the CKA_ID of a secret key that is retired at once ([`retired_at_once`]).
+//! CKA_STRONGROOM_VERSION. Programs find keys by label, by CKA_ID or by both, so both move together to the new active
+//! version and its certificate. The previous version is renamed ([`add_version_suffix`]). The exception is the CKA_ID
+//! of a secret key that is retired immediately ([`retire_immediately`]).
 //!
-//! `token/objects/rotation.rs` makes and stores versions. A version that waits for its place has other names until then
+//! `token/objects/rotation.rs` creates and stores versions. A pending version has different names until it is activated
 //! (`token/objects/certified_rotation.rs`).
 
 use super::attribute::{
@@ -16,16 +16,16 @@ use super::{Object, Template, Value};
 use cryptoki_sys::*;
 use strongroom_base::error::Result;
 
-/// The uses that a replaced version loses: those that protect something new. CKA_DERIVE stays, for private and for
-/// secret keys. ECDH needs it to open what was encrypted before, and data keys are derived from a master key with
-/// it. It cannot be limited to such uses, and a use that is taken away never comes back.
+/// The usages that a retired version loses: those that protect new data. CKA_DERIVE stays for private and secret keys,
+/// because ECDH needs it to decrypt old data, and data keys are derived from a master key with it. It cannot be limited
+/// to such uses, and a removed usage can never be restored.
 const NEW_WORK: [AttributeType; 5] = [CKA_SIGN, CKA_SIGN_RECOVER, CKA_ENCRYPT, CKA_WRAP, CKA_ENCAPSULATE];
 
-/// Attributes that each version has for itself.
+/// Attributes that the next version does not inherit.
 const OWN: [AttributeType; 3] = [CKA_ID, CKA_PUBLIC_KEY_INFO, CKA_NSS_DB];
 
-/// Whether an object is a key whose versions belong together: a private or secret key of the token's file. (The
-/// versions of a public key follow those of its private half.)
+/// Whether an object is a versioned key: a private or secret token object. The versions of a public key follow those of
+/// its private key.
 pub fn is_versioned(object: &Object) -> bool {
     matches!(object.class(), CKO_PRIVATE_KEY | CKO_SECRET_KEY) && object.is_token()
 }
@@ -35,7 +35,7 @@ pub fn number(object: &Object) -> u64 {
     object.number(CKA_STRONGROOM_VERSION).unwrap_or(1)
 }
 
-/// The last day of a key, if it has one.
+/// Returns CKA_END_DATE, if it is set.
 fn last_day(object: &Object) -> Option<[u8; 8]> {
     match object.get(CKA_END_DATE) {
         Some(Value::Date(date)) => *date,
@@ -43,12 +43,12 @@ fn last_day(object: &Object) -> Option<[u8; 8]> {
     }
 }
 
-/// Whether the last day of a key is before `today`. Dates are digits, so they compare as days do.
+/// Whether a key's end date is before `today`. Dates compare as digit strings.
 pub fn is_over(object: &Object, today: [u8; 8]) -> bool {
     last_day(object).is_some_and(|last| last < today)
 }
 
-/// The key without its last day, if that is over.
+/// Returns the key with its end date removed if that has passed.
 pub fn without_past_end(object: &Object, today: [u8; 8]) -> Object {
     let mut object = object.clone();
     if is_over(&object, today) {
@@ -57,7 +57,7 @@ pub fn without_past_end(object: &Object, today: [u8; 8]) -> Object {
     object
 }
 
-/// Whether a key may get this last day. That of a replaced version only comes earlier.
+/// Whether a key's end date may be set to `date`. That of a retired version can only move earlier.
 pub fn may_end(object: &Object, date: &Value) -> bool {
     let last = last_day(object).filter(|_| is_retired(object));
     last.is_none_or(|last| matches!(date, Value::Date(Some(date)) if *date <= last))
@@ -74,8 +74,8 @@ pub fn series(object: &Object) -> Vec<u8> {
     if series.is_empty() { object.unique_id().into_owned() } else { series.to_vec() }
 }
 
-/// The key after a newer version replaced it. It verifies, decrypts, unwraps and derives, and its names end with
-/// its version number. A version that was replaced before and still works ([`relieved`]) does so no more.
+/// Returns the retired form of a key. It still verifies, decrypts, unwraps and derives, and its label and ID end with
+/// its version number. Any grace period ([`retire_with_grace_period`]) ends.
 pub fn retired(object: &Object) -> Object {
     let mut old = object.clone();
     for usage in NEW_WORK {
@@ -95,8 +95,8 @@ pub fn retired(object: &Object) -> Object {
     old
 }
 
-/// As [`retired`], for a rotation without a pending period. A secret key keeps its CKA_ID: programs store that beside
-/// their ciphertext, and without authentication another key would decrypt it to wrong plaintext, with no error.
+/// Like [`retire`], for a rotation without a pending period. A secret key keeps its CKA_ID: programs store that beside
+/// their ciphertext, and without authentication another key would silently decrypt it to the wrong plaintext.
 pub fn retired_at_once(object: &Object) -> Object {
     let mut old = retired(object);
     if object.class() == CKO_SECRET_KEY {
@@ -111,7 +111,7 @@ pub fn has_same_public_key(one: &Object, other: &Object) -> bool {
     !info.is_empty() && info == other.bytes(CKA_PUBLIC_KEY_INFO)
 }
 
-/// Takes from a copy of a key the uses that the key itself lost when it was replaced.
+/// Removes from a copy of a retired key the usages that the original has lost.
 pub fn keep_retired(original: &Object, copy: &mut Object) {
     for usage in NEW_WORK {
         if is_retired(original) && copy.flag(usage) && !original.flag(usage) {
@@ -120,15 +120,15 @@ pub fn keep_retired(original: &Object, copy: &mut Object) {
     }
 }
 
-/// Whether a replaced version still makes something new, for programs that have it open.
+/// Whether a retired version is in its grace period, and can still protect new data for programs that have it open.
 pub fn is_relieved(object: &Object) -> bool {
     is_retired(object) && NEW_WORK.iter().any(|usage| object.flag(*usage))
 }
 
-/// What programs know an object by.
+/// The attributes by which programs look up an object.
 pub const NAMES: [AttributeType; 2] = [CKA_LABEL, CKA_ID];
 
-/// Adds a version's number to the names of an object that belongs to this version. An empty one stays empty.
+/// Appends `.vN` to the label and CKA_ID of an object that belongs to version N. An empty name stays empty.
 pub fn rename(object: &mut Object, number: u64) {
     for kind in NAMES {
         let name = object.bytes(kind);
@@ -139,14 +139,14 @@ pub fn rename(object: &mut Object, number: u64) {
     }
 }
 
-/// The name that an object had before [`rename`]. `None`: this is no such name.
+/// Strips the suffix that [`add_version_suffix`] added. Returns `None` if there is none.
 pub fn name_before(name: &[u8]) -> Option<&[u8]> {
     let digits = name.iter().rev().take_while(|byte| byte.is_ascii_digit()).count();
     let before = name[..name.len() - digits].strip_suffix(b".v")?;
     (digits > 0 && !before.is_empty()).then_some(before)
 }
 
-/// Gives what takes the place of a key the CKA_ID of that key, if it had one.
+/// Copies the CKA_ID of a replaced key, if it has one, to its replacement.
 pub fn take_id(object: &mut Object, replaced: &Object) {
     let id = replaced.bytes(CKA_ID);
     if !id.is_empty() {
@@ -154,15 +154,15 @@ pub fn take_id(object: &mut Object, replaced: &Object) {
     }
 }
 
-/// The key when a next version exists beside it but has not replaced it yet. Only the series is added, by which
-/// both are found.
+/// Returns the key as it is while its next version is pending: only the series is added, which links the two.
 pub fn followed(object: &Object) -> Object {
     let mut old = object.clone();
     old.set(CKA_STRONGROOM_SERIES, Value::Bytes(series(object)));
     old
 }
 
-/// As [`retired`], but the key works as before until the end of the day `until`, because running programs still have it.
+/// Like [`retire`], but the key keeps all usages until the end of the day `until`, because running programs still use
+/// it.
 pub fn relieved(object: &Object, until: [u8; 8]) -> Object {
     let mut old = retired(object);
     let starts_later = matches!(object.get(CKA_START_DATE), Some(Value::Date(Some(first))) if *first > until);
@@ -180,8 +180,8 @@ pub fn relieved(object: &Object, until: [u8; 8]) -> Object {
     old
 }
 
-/// The template of the next version: all that the caller chose for this one, except [`OWN`]. A last day that is over
-/// `today` was the old version's. The new one would begin with it.
+/// Returns the template of the next version: all attributes that the caller chose for this one, except
+/// [`PER_VERSION_ATTRIBUTES`]. An end date before `today` is dropped, or the new version would start out expired.
 pub fn next_template(object: &Object, today: [u8; 8]) -> Result<Template> {
     let rules = Rules::of(object)?;
     let over = is_over(object, today);
@@ -194,7 +194,7 @@ pub fn next_template(object: &Object, today: [u8; 8]) -> Result<Template> {
     Ok(object.attributes().into_iter().filter(chosen).map(|(kind, value)| (kind, value.clone())).collect())
 }
 
-/// The attribute whose value both halves of a key pair have, and no other pair.
+/// Returns the attribute whose value identifies a key pair, and is the same in its public and private key.
 pub fn shared_value(key_type: Option<u64>) -> AttributeType {
     match key_type {
         Some(CKK_RSA) => CKA_MODULUS,
@@ -233,7 +233,7 @@ pub fn public_template(private: &Object) -> Template {
     template
 }
 
-/// Makes a new key the version after `old`, with a CKA_ID of its own.
+/// Marks a new key as the successor of `old`, with the given CKA_ID.
 pub fn follow(old: &Object, new: &mut Object, id: &[u8]) {
     new.set(CKA_STRONGROOM_VERSION, Value::Ulong(number(old) + 1));
     new.set(CKA_STRONGROOM_SERIES, Value::Bytes(series(old)));

@@ -60,7 +60,7 @@ pub fn seal(
         return Err(Error::GeneralError);
     }
     let mut written = 0;
-    // SAFETY: the output is as long as the input, the tag as long as was said.
+    // SAFETY: the output is as long as the input, and the tag has `tag_length` bytes.
     unsafe {
         let (raw, data, length) = (context.get(), plain.as_ptr(), plain.len() as i32);
         let code = aws::EVP_CipherUpdate(raw, body.as_mut_ptr(), &mut written, data, length);

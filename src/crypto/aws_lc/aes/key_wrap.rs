@@ -19,7 +19,8 @@ impl WrappingKey {
         Ok(Self { wraps: schedule(Direction::Encrypt)?, unwraps: schedule(Direction::Decrypt)? })
     }
 
-    /// `plain` has a multiple of 8 bytes and at least 16, or any number from 1 on if it is padded: `DataLenRange`.
+    /// Wraps `plain`, which must be a multiple of 8 bytes and at least 16, or any nonzero length if `padded`. Otherwise
+    /// returns `DataLenRange`.
     pub fn wrap(&self, padded: bool, plain: &[u8]) -> Result<Secret> {
         if plain.is_empty() || !padded && (plain.len() < 16 || !plain.len().is_multiple_of(8)) {
             return Err(Error::DataLenRange);
@@ -62,12 +63,12 @@ impl WrappingKey {
     }
 }
 
-/// Wraps by a key that is used once.
+/// Wraps with a key that is used only once.
 pub fn wrap(key: &[u8], padded: bool, plain: &[u8]) -> Result<Secret> {
     WrappingKey::new(key)?.wrap(padded, plain)
 }
 
-/// Unwraps by a key that is used once.
+/// Unwraps with a key that is used only once.
 pub fn unwrap(key: &[u8], padded: bool, wrapped: &[u8]) -> Result<Secret> {
     WrappingKey::new(key)?.unwrap(padded, wrapped)
 }

@@ -1,4 +1,4 @@
-//! Ciphers and digests.
+//! Randomised differential cases for ciphers and digests.
 
 use super::*;
 use crate::sha512_t::Running;

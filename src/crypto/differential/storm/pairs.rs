@@ -1,4 +1,4 @@
-//! Key pairs.
+//! Randomised differential cases for public-key algorithms.
 
 use super::*;
 use std::cell::RefCell;
@@ -45,7 +45,7 @@ fn elliptic(curve: Curve, chance: &mut Chance) {
         assert_eq!(our_public.verify(&prehash, &wrong), Err(Error::SignatureInvalid));
         assert_eq!(their_public.verify(&prehash, &wrong), Err(Error::SignatureInvalid));
     }
-    // Half of all random numbers are the first coordinate of a point; with a random second one hardly any is.
+    // Half of all random x coordinates lie on the curve, whereas a corrupted uncompressed point almost never does.
     let mut compressed = chance.bytes(length + 1);
     compressed[0] = chance.one(&[2, 3]);
     compressed[1] &= if curve == Curve::P521 { 1 } else { 0xff };
@@ -148,7 +148,7 @@ fn ml_kem(set: ml_kem::Set, chance: &mut Chance) {
     }
 }
 
-/// A key in both implementations. A new one is made only now and then, because that takes as long as hundreds of cases.
+/// An RSA key in both backends. It is regenerated only occasionally, because that takes as long as hundreds of cases.
 struct Rsa {
     ours: aws_lc::rsa::PrivateKey,
     theirs: portable::rsa::PrivateKey,
@@ -229,7 +229,8 @@ pub fn rsa_encryption(chance: &mut Chance) {
     });
 }
 
-/// Diffie-Hellman's exponentiation: now and then in its smallest groups, which take long, else modulo any odd number.
+/// Tests modular exponentiation: occasionally in the smallest Diffie-Hellman groups, which is slow, otherwise modulo a
+/// random odd number.
 pub fn power(chance: &mut Chance) {
     let modulus = if chance.below(20) == 0 {
         let groups = dh::groups::all();

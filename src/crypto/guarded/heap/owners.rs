@@ -1,53 +1,53 @@
-//! Who has how much of the heap. A service answers programs of several accounts, and none may take all of its memory.
+//! Per-account heap quotas. A service serves programs of several accounts, and none may use up all of its memory.
 //!
-//! Each block ends with the number of its owner, because the thread that frees it may work for somebody else. A thread
-//! notes what its owner takes and gives back, and adds that to the sums now and then.
+//! Each block ends with a tag that identifies its owner, because the thread that frees it may be working for another
+//! owner. Each thread batches its allocations and frees, and periodically adds them to the totals.
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicBool, AtomicIsize, Ordering::Relaxed};
 
-/// The number of an owner. [`NOBODY`] has no sum and no limit. [`HOUSE`] has a limit, and what it has takes nothing from the
-/// others.
+/// The ID of a quota owner. [`UNMETERED`] has no total and no limit. [`EXEMPT_FROM_TOTAL`] has the per-owner limit, but
+/// does not count towards the shared one.
 pub type Owner = u16;
 pub const NOBODY: Owner = 0;
 pub const HOUSE: Owner = 1;
-/// The highest number that an owner may have.
+/// The highest valid owner ID.
 pub const LAST: Owner = 255;
 
-/// How much longer a block is than was asked for.
+/// The size of the owner tag that follows each block.
 pub const MARK: usize = size_of::<Owner>();
 
-/// What a thread notes before it adds it to the sums, in bytes.
+/// How many bytes a thread accumulates before it updates the totals.
 const NOTED: isize = 64 << 10;
 
-/// Whether this process is a service that counts.
+/// Whether accounting is enabled, as it is in a service.
 static COUNTS: AtomicBool = AtomicBool::new(false);
-/// What each owner has. The first is the sum of all but the house.
+/// The bytes in use per owner. Entry 0 is the sum of all owners except [`EXEMPT_FROM_TOTAL`].
 static USED: [AtomicIsize; LAST as usize + 1] = [const { AtomicIsize::new(0) }; LAST as usize + 1];
-/// The most that one owner may have, and all but the house together.
+/// The limit per owner. `TOTAL_LIMIT` is the limit for the sum.
 static EACH: AtomicIsize = AtomicIsize::new(0);
 static ALL: AtomicIsize = AtomicIsize::new(0);
 
 thread_local! {
-    /// For whom this thread works, and what it noted.
+    /// This thread's current owner, and the bytes not yet added to the totals.
     static OWN: Cell<(Owner, isize)> = const { Cell::new((NOBODY, 0)) };
 }
 
-/// Counts from now on. `each`: the most bytes that one owner may have; `all`: that they may have together.
+/// Enables accounting. `each` is the limit in bytes per owner, and `all` the limit for their sum.
 pub fn count(each: usize, all: usize) {
     EACH.store(each as isize, Relaxed);
     ALL.store(all as isize, Relaxed);
     COUNTS.store(true, Relaxed);
 }
 
-/// From now on, what this thread asks for belongs to `owner`. Returns whose it was before.
+/// Charges this thread's future allocations to `owner`. Returns the previous owner.
 pub fn work_for(owner: Owner) -> Owner {
     let (before, noted) = OWN.replace((owner, 0));
     add(before, noted);
     before
 }
 
-/// Whether this thread's owner may have so many bytes more.
+/// Whether this thread's owner may allocate `more` bytes.
 #[inline]
 pub fn may_have(more: usize) -> bool {
     !COUNTS.load(Relaxed) || is_within(more)
@@ -66,7 +66,7 @@ fn is_within(more: usize) -> bool {
     }
 }
 
-/// Adds to what all owners have together, or takes from it, for memory that belongs to none of them yet.
+/// Adjusts the shared total, for memory that is not yet assigned to an owner.
 pub fn add_to_all(bytes: isize) {
     USED[0].fetch_add(bytes, Relaxed);
 }
@@ -93,10 +93,10 @@ fn note(owner: Owner, bytes: isize) {
     }
 }
 
-/// Marks a new block as this thread's owner's.
+/// Tags a new block with this thread's owner, and charges it to that owner.
 ///
 /// # Safety
-/// The block has so many bytes, and the mark behind them.
+/// The block has `size` bytes, followed by space for the tag.
 #[inline]
 pub unsafe fn mark(start: *mut u8, size: usize) {
     let mut owner = NOBODY;
@@ -104,18 +104,18 @@ pub unsafe fn mark(start: *mut u8, size: usize) {
         (owner, _) = OWN.get();
         note(owner, size as isize);
     }
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     unsafe { start.add(size).cast::<Owner>().write_unaligned(owner) };
 }
 
-/// Gives a block back in its owner's name.
+/// Credits a freed block to the owner in its tag.
 ///
 /// # Safety
-/// It was marked with this size.
+/// The block was tagged with this size.
 #[inline]
 pub unsafe fn unmark(start: *mut u8, size: usize) {
     if COUNTS.load(Relaxed) {
-        // SAFETY: the caller's promise.
+        // SAFETY: guaranteed by the caller.
         let owner = unsafe { start.add(size).cast::<Owner>().read_unaligned() };
         if owner != NOBODY {
             note(owner, -(size as isize));

@@ -41,7 +41,7 @@ fn authenticate(schedule: &Schedule, nonce: &[u8], aad: &[u8], tag_length: usize
     mac
 }
 
-/// The key stream from its first block on, which masks the tag.
+/// Returns the CTR key stream, whose first block masks the tag.
 fn stream(schedule: Schedule, nonce: &[u8]) -> CounterStream {
     let mut block = [0; 16];
     block[0] = 14 - nonce.len() as u8;

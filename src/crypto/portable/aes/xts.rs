@@ -59,8 +59,8 @@ pub fn run_unit(
     Ok(())
 }
 
-/// A whole block and an incomplete one (IEEE 1619 §5.3.2, §5.4.2). The end of the first one's result fills up the
-/// second.
+/// Ciphertext stealing over the last whole block and a partial one (IEEE 1619 §5.3.2, §5.4.2). The end of the first
+/// block's output pads the second.
 fn steal(schedule: &Schedule, direction: Direction, rest: &mut [u8], tweak: Block) {
     let after = next(&tweak);
     // Decryption uses the two tweaks in the opposite order.

@@ -1,7 +1,7 @@
-//! The rows themselves, and the tables that are built from them for each class and key type.
+//! The attribute rules for each object class and key type, and the tables built from them.
 //!
-//! Where the standard says "token specific", the comment at the row gives the choice and its reason. To add a key
-//! type: its rows, a line in `tables!`, a line in [`of_key`].
+//! Where the standard says "token specific", the comment at the row gives the choice and its reason. To add a key type,
+//! add its rows, a line in `tables!`, and a line in [`of_key`].
 
 use super::table::{Table, tables};
 use super::{
@@ -16,14 +16,14 @@ use crate::object::attribute::{
 };
 use cryptoki_sys::*;
 
-/// The flags of a permission to use a key.
+/// The rule flags of a usage attribute such as CKA_SIGN.
 const USAGE: u32 = CHANGE | COPY | super::USE;
 
-/// Uses that switch off the defaults for data. A key that is made to wrap or unwrap keys works on data only if its
-/// template asks for that, too.
+/// Usages that turn off the default data usages. A key created to wrap or unwrap keys can process data only if its
+/// template also asks for that.
 const KEYS: &[AttributeType] = &[CKA_WRAP, CKA_UNWRAP];
 
-/// As [`KEYS`], for secret keys. A key that is made to derive others counts as well.
+/// Like [`WRAP_USAGES`], for secret keys, where CKA_DERIVE has the same effect.
 const ROOTS: &[AttributeType] = &[CKA_WRAP, CKA_UNWRAP, CKA_DERIVE];
 
 /// All objects (§4.3, §4.4).
@@ -36,8 +36,8 @@ const STORAGE: &[Rule] = &[
     flag(CKA_COPYABLE, true, CHANGE | COPY | STAYS_FALSE),
     flag(CKA_DESTROYABLE, true, CHANGE | COPY | STAYS_FALSE),
     bytes(CKA_UNIQUE_ID, COMPUTED),
-    // `token` knows the owner: it takes this attribute and CKA_STRONGROOM_SHARED_WITH out of templates, and answers
-    // for them.
+    // Ownership is managed by `token`, which removes this attribute and CKA_STRONGROOM_SHARED_WITH from templates and
+    // supplies their values.
     bytes(CKA_STRONGROOM_OWNER, COMPUTED),
     bytes(CKA_STRONGROOM_GIVEN_BY, COMPUTED),
 ];
@@ -72,7 +72,7 @@ const CERTIFICATE: &[Rule] = &[
     bytes(CKA_NSS_EMAIL, CHANGE | COPY),
 ];
 
-/// The trust in a certificate about which nobody said anything.
+/// The default trust level of a certificate.
 const UNKNOWN: u64 = CKT_TRUST_UNKNOWN as u64;
 
 /// Trust objects (§4.7). `object/trust.rs` has their other rules.
@@ -120,7 +120,7 @@ const KEY: &[Rule] = &[
     // Stored only when it is given: a key without it is not audited.
     bytes(CKA_STRONGROOM_AUDIT_USE, CHANGE | COPY),
     number(CKA_OBJECT_VALIDATION_FLAGS, 0, COMPUTED),
-    // Changes even if the key is not CKA_MODIFIABLE, so `token` takes it out of the other changes.
+    // Can be changed even if the key is not CKA_MODIFIABLE, so `token` handles it separately from other changes.
     bytes(CKA_STRONGROOM_SUSPENDED, CHANGE),
     number(CKA_STRONGROOM_VERSION, 1, COMPUTED),
     bytes(CKA_STRONGROOM_SERIES, COMPUTED),
@@ -171,8 +171,8 @@ const PRIVATE_KEY: &[Rule] = &[
     bytes(CKA_STRONGROOM_SHARED_WITH, COPY),
 ];
 
-/// Secret keys (§4.10). As private keys, but with both directions of use by default; wrapping must be asked for. A
-/// key that a program brings into a session to derive from is readable by default (`template.rs`).
+/// Secret keys (§4.10). Like private keys, but encrypt, decrypt, sign and verify are all on by default; wrapping must
+/// be requested. A session key imported for derivation is readable by default (`template.rs`).
 const SECRET_KEY: &[Rule] = &[
     flag(CKA_PRIVATE, true, COPY | STAYS_TRUE),
     flag(CKA_SENSITIVE, true, CHANGE | COPY | STAYS_TRUE),
@@ -351,10 +351,10 @@ tables! {
     GENERIC_SECRET_KEY: GENERIC_SECRET, SECRET_KEY, KEY, STORAGE;
 }
 
-/// The table of a class that holds no keys.
+/// Returns the table of a class other than a key class.
 ///
-/// There is no CKO_HW_FEATURE, because the clock is the host's, and no CKO_MECHANISM, because no parameter set is missing.
-/// CKO_DOMAIN_PARAMETERS and CKO_OTP_KEY belong to mechanisms that are not there.
+/// There is no CKO_HW_FEATURE, because the clock is the host's, and no CKO_MECHANISM, because no parameter set is
+/// missing. CKO_DOMAIN_PARAMETERS and CKO_OTP_KEY belong to unsupported mechanisms.
 pub(super) fn of_class(class: u64) -> Option<&'static Table> {
     match class {
         CKO_DATA => Some(&DATA_OBJECT),
@@ -366,7 +366,7 @@ pub(super) fn of_class(class: u64) -> Option<&'static Table> {
     }
 }
 
-/// The table of a key; `None` if there is no such key type here.
+/// Returns the table of a key, or `None` for an unsupported key type.
 pub(super) fn of_key(class: u64, key_type: u64) -> Option<&'static Table> {
     match (class, key_type) {
         (CKO_PUBLIC_KEY, CKK_RSA) => Some(&RSA_PUBLIC_KEY),

@@ -1,10 +1,10 @@
-//! The table of a class and key type, built from the parts in `rows.rs` by the compiler.
+//! Builds the rule table of a class and key type at compile time, from the parts in `rows.rs`.
 
 use super::{COMPUTED, CREATE, Default, GENERATE, Rule, bytes};
 use crate::object::AttributeType;
 
-/// The rows of a class and key type, sorted by attribute, each attribute once. The compiler also prepares what each new
-/// object needs: its defaults.
+/// The rules of a class and key type, sorted by attribute and without duplicates, plus precomputed defaults for new
+/// objects.
 #[derive(Debug)]
 pub struct Table {
     pub rows: &'static [Rule],
@@ -14,7 +14,7 @@ pub struct Table {
     pub more: &'static [Rule],
 }
 
-/// How many attributes the parts have together.
+/// Counts the distinct attributes in all parts.
 pub const fn count(parts: &[&[Rule]]) -> usize {
     let (mut part, mut count) = (0, 0);
     while part < parts.len() {
@@ -71,8 +71,8 @@ pub const fn merge<const COUNT: usize>(parts: &[&[Rule]]) -> [Rule; COUNT] {
     table
 }
 
-/// Tells if a rule has to be looked at for each new object. The others are done by [`Table::flags`], or leave the attribute
-/// out. A number that the token computes is not stored before it differs from its default.
+/// Whether a rule must be evaluated for each new object. The others are covered by [`Table::flags`], or leave the
+/// attribute unset. A number that the token computes is stored only once it differs from its default.
 const fn asks_more(rule: &Rule) -> bool {
     let plain = match rule.default {
         Default::Flag(_) | Default::Absent => true,

@@ -1,15 +1,15 @@
-//! The drafts of the last templates. Programs make many secret keys with few templates, and each draft follows from its
-//! template alone.
+//! A small cache of validated templates. Programs create many secret keys from few templates, and the result of
+//! validation depends only on its inputs.
 
 use super::{Asker, Draft, Origin};
 use crate::object::{Object, Template, Value};
 use cryptoki_sys::CKO_SECRET_KEY;
 use std::sync::Mutex;
 
-/// The origin, the class and the key type of the mechanism, and who asks.
+/// The origin, the mechanism's class and key type, and the caller's role.
 pub type Made = (Origin, Option<u64>, Option<u64>, Asker);
 
-/// What a draft depends on.
+/// Everything that the validation of a template depends on.
 #[derive(PartialEq)]
 pub struct Wanted {
     pub made: Made,
@@ -23,11 +23,10 @@ struct Recent {
     next: usize,
 }
 
-/// Only tried, never waited for: in a forked child it may be locked for ever.
+/// Only ever accessed with `try_lock`, because a forked child may inherit it locked forever.
 static RECENT: Mutex<Recent> = Mutex::new(Recent { drafts: [const { None }; KEPT], next: 0 });
 
-/// The draft for this, if it was wanted lately. It takes over the template's memory. Otherwise gives back what was
-/// wanted.
+/// Returns the cached builder for this key, reusing the template's allocation. On a miss, returns the key.
 pub fn again(wanted: Wanted) -> Result<Draft, Wanted> {
     let Ok(recent) = RECENT.try_lock() else { return Err(wanted) };
     match recent.drafts.iter().flatten().find(|(before, _)| *before == wanted) {
