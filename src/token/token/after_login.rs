@@ -1,7 +1,6 @@
-//! What follows a right password besides the login itself: notes for the audit log, and repairs that need the keys of
-//! whoever logged in.
+//! Post-login tasks: audit entries, and repairs that need the keys of the user who just logged in.
 //!
-//! A full disk or a failed repair keeps nobody out: the next login tries again.
+//! A full disk or a failed repair does not block the login: the next login tries again.
 
 use super::{Login, Role, Token};
 use std::sync::Arc;

@@ -1,16 +1,17 @@
-//! Takes records that were written elsewhere: in a backup, or in a clone of this token.
+//! Imports records from a backup or from a clone of this token.
 //!
-//! Whoever brings records says only which ones. Here it is decided whether a record is stored: the newer version stays,
-//! and what was destroyed stays destroyed, unless an officer names the record. What owners and officers restricted here
-//! holds for what comes, too.
+//! Callers only select the records. This module decides whether each is stored: the newer version wins, and a destroyed
+//! record stays destroyed unless an officer restores it by name. Restrictions that owners and officers set on this
+//! token also apply to imported records.
 //!
-//! A user may have other keys here than there: their first own password brought new ones. So the present keys get a link
-//! to those of then (`records/earlier_keys.rs`), and the user's next login moves what came to the present ones. With
-//! reset policy `keeps`, an officer can make the link. Otherwise the keys of then stay unlinked until the user has tried
-//! the password of then once.
+//! A user's keys may differ between the two tokens, because replacing a temporary password generates new ones. The
+//! current keys are then linked to the former ones (`records/earlier_keys.rs`), and the user's next login re-encrypts
+//! the imported objects for the current keys. With reset policy `keeps`, an officer can create the link. Otherwise the
+//! former keys stay unlinked until the user has entered the former password once.
 //!
-//! Two ways do not lead through here. A backup that replaces everything or makes a new file meets no other records
-//! (`backup/restore.rs`). The members of a cluster have to decide alike, with nobody logged in (`sync/receive.rs`).
+//! Two paths bypass this module. A full restore, or a restore into a new file, has no existing records to conflict with
+//! (`backup/restore.rs`). Cluster members must all reach the same decision with nobody logged in (`receive.rs` in the
+//! replication crate).
 
 use crate::store::merge::{Verdict, decide};
 use crate::store::{Change, Kind, ReadRecords, RecordRow};
@@ -31,31 +32,32 @@ use strongroom_model::config::ResetPolicy;
 use strongroom_model::object::restrictions::Restrictions;
 use strongroom_model::token::Role;
 
-/// What became of a record from elsewhere.
+/// The outcome of importing one record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Taken {
-    /// It is here now.
+    /// The record was stored.
     Done,
-    /// This version was here already.
+    /// This version was already present.
     Same,
-    /// What is here is newer, and stays.
+    /// The local version is newer, and was kept.
     Newer,
-    /// It was destroyed here, and stays so.
+    /// The record was destroyed locally, and stays destroyed.
     Destroyed,
     Refused(Refusal),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// Another kind of record has this id here.
+    /// A local record of another kind has the same id.
     OtherKind,
-    /// Another user has the name here.
+    /// Another local user has the same name.
     NameTaken,
-    /// The object's owner is not here, or could not open it.
+    /// The object's owner does not exist locally, or could not decrypt it.
     NoOwner,
 }
 
-/// Why a record need not be stored; `None` if it is wanted. `ours` is the one with its id that is here.
+/// Returns the reason to skip an incoming record, or `None` if it should be stored. `local` is the existing record with
+/// the same id.
 pub fn not_wanted(ours: Option<&RecordRow>, theirs: &RecordRow) -> Option<Taken> {
     let is_gone = |row: &RecordRow| row.record.header.kind == Kind::Gone;
     match decide(ours, theirs) {
@@ -67,23 +69,23 @@ pub fn not_wanted(ours: Option<&RecordRow>, theirs: &RecordRow) -> Option<Taken>
     }
 }
 
-/// Where records come from, and the users as they are known there.
+/// The source of imported records, with the users as recorded at that source.
 pub enum Origin<'a> {
     Backup(&'a BTreeMap<Id, User>),
     /// A clone, with its reset key if that is known.
     Clone(&'a BTreeMap<Id, User>, Option<ResetKey>),
 }
 
-/// Whether a user opens what was encrypted for them elsewhere.
+/// Whether a user can decrypt what was encrypted for them at the source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Opens {
     Yes,
-    /// After the user has tried the password of then once.
+    /// Only after the user has entered their former password once.
     WithFormerPassword,
     No,
 }
 
-/// Takes records in one transaction, for an officer or for the owner of the objects.
+/// Imports records within one transaction, on behalf of an officer or the objects' owner.
 pub struct ForeignRecords<'a> {
     login: &'a Login,
     policy: ResetPolicy,
@@ -96,8 +98,8 @@ pub struct ForeignRecords<'a> {
 }
 
 impl<'a> ForeignRecords<'a> {
-    /// `distrusted`: the keys that an officer distrusts (`cluster/history.rs`). Restrictions that come along are stored
-    /// before.
+    /// Creates an importer. `distrusted` lists the keys that an officer marked as distrusted (`cluster/history.rs`).
+    /// The caller must store any imported restrictions first.
     pub fn new(
         change: &Change<'_>,
         login: &'a Login,
@@ -128,7 +130,8 @@ impl<'a> ForeignRecords<'a> {
         })
     }
 
-    /// Stores a record if it is wanted here. `by_name`: an officer names it, so it takes the place of whatever is here.
+    /// Stores a record unless the local version wins. With `by_name`, an officer requested it explicitly, so it
+    /// replaces any local version.
     pub fn take(&mut self, change: &mut Change<'_>, row: &RecordRow, by_name: bool) -> Result<Taken> {
         let ours = change.whole(row.record.header.id)?;
         if let Some(known) = not_wanted(ours.as_ref(), row).filter(|_| !by_name) {
@@ -142,7 +145,7 @@ impl<'a> ForeignRecords<'a> {
         }
     }
 
-    /// Only users who open the object get its data key, and none from whom it was taken away.
+    /// Imports an object. Its data key is kept only for users who can decrypt it and whose access was not revoked.
     fn take_object(
         &mut self,
         change: &mut Change<'_>,
@@ -150,7 +153,7 @@ impl<'a> ForeignRecords<'a> {
         (by_name, comes_back): (bool, bool),
     ) -> Result<Taken> {
         let (id, owner) = (row.record.header.id, row.record.header.owner);
-        // Only an officer who names a key learns that its owner has to try a former password.
+        // Only a restore by name accepts, and reports, a key whose owner must first enter a former password.
         let is_of_use = match owner {
             Id::NONE => true,
             _ if by_name => self.owner_opens(change, owner)? != Opens::No,
@@ -176,7 +179,7 @@ impl<'a> ForeignRecords<'a> {
         Ok(Taken::Done)
     }
 
-    /// The user comes under the present reset key, and a reset that was requested elsewhere is dropped.
+    /// Imports a user. The user is moved to the current reset key, and any reset request from the source is dropped.
     fn take_user(
         &mut self,
         change: &mut Change<'_>,
@@ -204,13 +207,13 @@ impl<'a> ForeignRecords<'a> {
         is_changed |= rejoin(change, self.login, self.policy, of_then, &mut user)?;
         is_changed |= user.request.take().is_some();
         if comes_back {
-            // What hosts remember of later passwords becomes void.
+            // Invalidate the hosts' cached verifiers of later passwords.
             user.credential += 1;
             is_changed = true;
         }
         let has_part = matches!(self.policy, ResetPolicy::Quorum { .. }) && user.part != Part::Given;
         if !self.from_backup && user.role == Role::Officer && has_part {
-            // The officers of this cluster gave this one no shares yet.
+            // This officer has not yet received any shares from this cluster's officers.
             user.part = Part::Given;
             is_changed = true;
         }
@@ -220,12 +223,12 @@ impl<'a> ForeignRecords<'a> {
         Ok(Taken::Done)
     }
 
-    /// What the owner said of the key of which this is a version.
+    /// Returns the owner's restrictions on the key of which this record is a version.
     pub fn restrictions_of(&self, change: &Change<'_>, row: &RecordRow) -> Option<&Restrictions> {
         self.said.of(|first| is_version(change, row, first))
     }
 
-    /// Whether the owner took this key away from a user.
+    /// Returns whether the owner revoked a user's access to this key.
     pub fn is_ended(&self, change: &Change<'_>, row: &RecordRow, user: Id) -> bool {
         self.restrictions_of(change, row).is_some_and(|said| said.is_ended(user.0, row.record.header.id.0))
     }
@@ -234,12 +237,13 @@ impl<'a> ForeignRecords<'a> {
         self.link(change, id, false).map(|opens| opens != Opens::No)
     }
 
-    /// Whether an owner opens what was encrypted for them elsewhere. They may still have to try the password of then.
+    /// Returns whether an owner can decrypt what was encrypted for them at the source, possibly only with a former
+    /// password.
     pub fn owner_opens(&mut self, change: &mut Change<'_>, id: Id) -> Result<Opens> {
         self.link(change, id, true)
     }
 
-    /// Makes the link that a user needs to open what comes.
+    /// Links a user's current keys to their keys at the source, so that they can decrypt imported objects.
     fn link(&mut self, change: &mut Change<'_>, id: Id, is_owner: bool) -> Result<Opens> {
         if let Some(known) = self.opens.get(&id) {
             return Ok(*known);

@@ -1,5 +1,5 @@
-//! Marks of changes. A program that changed something at one host shows the marks to the next, which waits until it has the
-//! change, too.
+//! Read-your-writes tokens. A client that made a change at one host presents the change's tokens to the next host,
+//! which waits until it has replicated that change.
 
 use super::Token;
 use super::cluster::majority::pause;
@@ -11,26 +11,27 @@ use strongroom_base::error::{Error, Result};
 use strongroom_client::protocol::{CATCHING_UP, MOST_MARKS};
 use strongroom_model::Id;
 
-/// The bytes of a mark: a record's id, and then what decides which of two versions stays, the weightiest first.
+/// The length of a write token in bytes: the record id, then the fields that decide conflicts, most significant first.
 pub const MARK: usize = 16 + 4 + 1 + 4 + 8;
 
-/// The mark of any change outside a cluster. Another service with the same file has that change, and only needs to look.
+/// The write token of any change outside a cluster. Another service on the same file already has the change, and only
+/// needs to refresh its caches.
 const IN_THE_FILE: [u8; MARK] = [0; MARK];
 
 thread_local! {
-    /// The marks of what this thread changes, while somebody wants them. Without a destructor: other libraries may still call
-    /// this one while a thread ends.
+    /// The write tokens of this thread's changes, while they are being collected. It has no destructor, because other
+    /// libraries may still call this one during thread exit.
     static MARKS: RefCell<ManuallyDrop<Option<Vec<u8>>>> = const { RefCell::new(ManuallyDrop::new(None)) };
 }
 
-/// The mark of a version of a record. A version that takes its place has no smaller one.
+/// Returns the write token of a record version. A version that supersedes it never has a smaller token.
 pub fn mark(header: &Header) -> Vec<u8> {
     let is_gone = header.kind == Kind::Gone;
     let (returns, strictness) = (header.returns().to_be_bytes(), header.strictness().to_be_bytes());
     [&header.id.0[..], &returns, &[is_gone.into()], &strictness, &header.version.to_be_bytes()].concat()
 }
 
-/// Runs `work`, and returns the marks of the last records that it changed.
+/// Runs `f`, and returns its result with the write tokens of the last records that it changed.
 pub fn of_changes<T>(work: impl FnOnce() -> T) -> (T, Vec<u8>) {
     MARKS.with_borrow_mut(|marks| **marks = Some(Vec::new()));
     let done = work();
@@ -39,7 +40,7 @@ pub fn of_changes<T>(work: impl FnOnce() -> T) -> (T, Vec<u8>) {
     (done, marks)
 }
 
-/// Adds the marks of a change that this thread made, if [`of_changes`] wants them.
+/// Records the write tokens of a change made by this thread, if [`collect_write_tokens`] is running.
 pub(super) fn note(done: &Done) {
     MARKS.with_borrow_mut(|marks| match &mut **marks {
         Some(marks) if done.changed_alone => marks.extend(IN_THE_FILE),
@@ -49,7 +50,8 @@ pub(super) fn note(done: &Done) {
 }
 
 impl Token {
-    /// Waits until this host has what these marks name, and lets this application see it. `Pending` if that takes too long.
+    /// Waits until this host has the changes that these write tokens identify, and makes them visible to this
+    /// application. Fails with `Pending` on timeout.
     pub fn catch_up(&self, marks: &[u8]) -> Result<()> {
         let has = |store: &Store, wanted: &[u8; MARK]| {
             let id = Id(wanted.first_chunk().copied().unwrap_or_default());
@@ -59,10 +61,10 @@ impl Token {
         self.wait_for(marks.as_chunks().0, has)
     }
 
-    /// Waits until `has` is true of each item. As [`Token::catch_up`] otherwise.
+    /// Waits until `has` is true for each item. Otherwise like [`Token::catch_up`].
     pub(super) fn wait_for<T>(&self, all: &[T], has: impl Fn(&Store, &T) -> Result<bool>) -> Result<()> {
         let (store, begun) = (self.store()?, Instant::now());
-        // Nothing comes to a host that is in no cluster.
+        // A standalone host receives no changes, so there is nothing to wait for.
         for one in if store.member_id()?.is_some() { all } else { &[] } {
             while !has(&store, one)? {
                 if begun.elapsed() > CATCHING_UP {

@@ -1,8 +1,8 @@
-//! What the token holds and who may do what with it: users and their keys, objects and handles, policy.
+//! The token: its users and their keys, its objects and handles, and access control.
 //!
-//! There is one [`Token`] per slot. The rooms above decide no permissions: every function here takes an [`Access`] and
-//! asks the one table in `policy.rs`. No lock is held while a mechanism or a password KDF runs. A signature needs only
-//! [`Token::key_for_use`] from here, at C_SignInit, and that answers from memory.
+//! There is one [`Token`] per slot. Higher layers make no permission decisions: the functions here take an [`Access`]
+//! and consult the table in `policy.rs`. No lock is held while a mechanism or a password KDF runs. Signing calls into
+//! this module only for [`Token::key_for_use`], at C_SignInit, which is served from memory.
 
 mod after_login;
 mod audit;
@@ -62,11 +62,11 @@ pub struct Access<'a> {
     pub login: Option<&'a Arc<Login>>,
     /// The session is CKF_RW_SESSION.
     pub write: bool,
-    /// The session's handle: session objects made through it die with it.
+    /// The session's handle. Session objects created through it are destroyed when it closes.
     pub session: u64,
 }
 
-/// A user as anyone may list.
+/// The information about a user that can be listed without logging in.
 #[derive(Clone, Debug)]
 pub struct UserInfo {
     pub id: Id,
@@ -74,55 +74,55 @@ pub struct UserInfo {
     pub role: Role,
     pub locked: bool,
     pub failures: u32,
-    /// Somebody else gave the password, or may know the keys under it.
+    /// Whether the password is temporary: someone else set it, or may know the keys that it protects.
     pub given: bool,
-    /// An officer's part in resets, with reset policy `quorum`. `None` for everybody else.
+    /// An officer's status as a shareholder under reset policy `quorum`. `None` in all other cases.
     pub part: Option<Part>,
 }
 
-/// How often a change is tried again when another process was faster.
+/// The maximum number of attempts at a change that races with another process.
 const TRIES: usize = 5;
 
 /// How long [`Token::close`] waits for readers, if removed data is still in SQLite's write-ahead log.
 const LAST_READERS: Duration = Duration::from_secs(1);
 
-/// Longest password in bytes.
+/// The maximum password length in bytes.
 pub const MAX_PIN_LENGTH: usize = 255;
 
-/// The token in a slot, whether its file exists yet or not. The applications of one process share its file and proved
-/// passwords ([`Token::for_another`]). Handles, session objects and opened keys belong to one application.
+/// The token in a slot, whether or not its file exists yet. All applications in a process share the open file and the
+/// password cache ([`Token::for_new_application`]). Handles, session objects and decrypted keys are per application.
 pub struct Token {
     config: Arc<SlotConfig>,
     majority_writer: &'static dyn MajorityWriter,
     store: Arc<RwLock<Option<Arc<Store>>>>,
     verifiers: Arc<RwLock<Verifiers>>,
     index: RwLock<Index>,
-    /// Logins of this application that the audit log does not have yet.
+    /// This application's logins that have not been written to the audit log yet.
     repeats: RwLock<Repeats>,
-    /// Whom this application may log in as; empty for anybody.
+    /// The users that this application may log in as. Empty means any user.
     admitted: RwLock<Vec<String>>,
-    /// It belongs to a client of a service that may not make it anew.
+    /// Whether this application is a service client that may not initialise the token.
     is_strangers: AtomicBool,
     info: Arc<RwLock<Option<CachedInfo>>>,
-    /// When this process last looked for other processes' changes in the file, in milliseconds.
+    /// When this process last polled the file for other processes' changes, in milliseconds.
     looked: AtomicU64,
-    /// The number of the file whose log has this process's rules ([`Token::note_rules`]).
+    /// Identifies the token file whose audit log already records this process's rules ([`Token::note_rules`]).
     noted: AtomicU64,
-    /// Rises with everything that may end the validity of a key that was looked up before.
+    /// Incremented by every event that may invalidate a previously looked-up key.
     generation: AtomicU64,
 }
 
 /// What [`Token::info`] last read, for all applications of the process.
 struct CachedInfo {
-    /// The version of the file.
+    /// The file's data version when this was read.
     version: i64,
     /// Without the flags for the officer's PIN, which depend on the caller.
     info: Info,
-    /// The default officer's failures: in the record, and from single callers.
+    /// The default officer's failed logins: the count in the user record, and the per-caller counts.
     officer_failures: (u32, LocalFailures),
 }
 
-/// All locks of a token, held over a fork.
+/// Guards for all of a token's locks, held across a fork.
 pub struct ForkGuards<'a> {
     store: ForkGuard<'a, Option<Arc<Store>>>,
     _verifiers: ForkGuard<'a, Verifiers>,
@@ -141,8 +141,8 @@ impl ForkGuards<'_> {
 }
 
 impl Token {
-    /// A new token for a forked child, with the same configuration. Proved passwords move along, so that the workers of
-    /// a web server need not stretch the same PIN one after the other.
+    /// Creates a token with the same configuration for a forked child. The password cache is moved to it, so that a web
+    /// server's workers do not each run the KDF on the same PIN.
     pub fn afresh(&self) -> Token {
         let token = Token::new(SlotConfig::clone(&self.config)).carried_by(self.majority_writer);
         let proved = std::mem::take(&mut *self.verifiers.write());
@@ -150,7 +150,8 @@ impl Token {
         token
     }
 
-    /// Touches no file. The first use opens it; if that fails, the next use tries again.
+    /// Creates the token without accessing its file. The file is opened on first use; if that fails, the next use tries
+    /// again.
     pub fn new(config: SlotConfig) -> Token {
         Token {
             config: Arc::new(config),
@@ -168,11 +169,12 @@ impl Token {
         }
     }
 
-    /// The same token for another application of this process. Neither sees the other's session objects, nor has the
-    /// other's handles and opened keys. What one changes in the file reaches the other as if it were another process.
+    /// Returns a view of the same token for another application in this process. Session objects, handles and decrypted
+    /// keys are not shared. Each sees the other's changes to the file as if they came from another process.
     ///
-    /// A record has the same handle for all of them, also after the process ended. The handles of objects in memory begin at
-    /// a random place: a program that goes on after the end of a service must not meet another key under an old handle.
+    /// A stored object has the same handle in all applications, even across restarts. Handles of in-memory objects
+    /// start at a random value, so that a client that outlives a service restart does not find a different key under an
+    /// old handle.
     pub fn for_another(&self) -> Result<Token> {
         let mut start = [0; 4];
         random::fill(&mut start)?;
@@ -193,7 +195,7 @@ impl Token {
         })
     }
 
-    /// Forgets what an application has, and is ready for another one. The file stays open.
+    /// Clears all per-application state, so that another application can reuse this value. The file stays open.
     pub fn change_hands(&self) {
         self.write_repeats();
         self.admit_only(&[]);
@@ -202,18 +204,18 @@ impl Token {
         *index = Index::lasting(index.last());
     }
 
-    /// Sets what takes changes to the other members of the cluster while no agent runs on this host.
+    /// Sets the writer that replicates changes to the other cluster members while no agent runs on this host.
     pub fn carried_by(mut self, majority_writer: &'static dyn MajorityWriter) -> Token {
         self.majority_writer = majority_writer;
         self
     }
 
-    /// The open file; `TokenNotRecognized` when there is none or it cannot be used.
+    /// Returns the open token file. Fails with `TokenNotRecognized` if it is missing or unusable.
     pub fn store(&self) -> Result<Arc<Store>> {
         self.store_as_of().map(|(store, _)| store)
     }
 
-    /// The open file and its version.
+    /// Returns the open token file and its data version.
     fn store_as_of(&self) -> Result<(Arc<Store>, i64)> {
         let open = self.store.read().clone();
         if let Some(store) = open {
@@ -238,26 +240,26 @@ impl Token {
         Ok((store, version))
     }
 
-    /// The open file, after this process dropped from memory what others changed in it.
+    /// Returns the open token file, after invalidating cached data that other processes changed.
     fn looked(&self) -> Result<Arc<Store>> {
         let (store, version) = self.store_as_of()?;
         self.look_at(&store, version)?;
         Ok(store)
     }
 
-    /// Stays the same only while keys that were looked up before stay valid.
+    /// Returns a counter that changes whenever previously looked-up keys may have become invalid.
     pub fn generation(&self) -> u64 {
         self.generation.load(Ordering::Acquire)
     }
 
-    /// The index, locked for a change that may make a key invalid.
+    /// Write-locks the index for a change that may invalidate a key.
     fn index_for_change(&self) -> WriteGuard<'_, Index> {
         let index = self.index.write();
         self.generation.fetch_add(1, Ordering::AcqRel);
         index
     }
 
-    /// Puts a new store in place, or none, and forgets everything that was known of the old one.
+    /// Replaces or removes the store, and clears everything cached from the old one.
     fn replace_store(&self, store: Option<Arc<Store>>) {
         *self.store.write() = store;
         self.verifiers.write().forget();
@@ -266,8 +268,8 @@ impl Token {
         self.index_for_change().forget_token();
     }
 
-    /// Ok when sessions may be opened. `TokenNotRecognized` when the token is not initialised or unusable. The answer
-    /// may be 50 ms old.
+    /// Checks that sessions can be opened. Fails with `TokenNotRecognized` if the token is uninitialised or unusable.
+    /// The result may be up to 50 ms stale.
     pub fn ready(&self) -> Result<()> {
         if !self.is_fresh() || self.store.read().is_none() {
             let (store, version) = self.store_as_of()?;
@@ -277,8 +279,8 @@ impl Token {
         Ok(())
     }
 
-    /// `TokenNotRecognized` when there is a file that cannot be used. A missing file is no error: the token is then
-    /// uninitialised (flags without CKF_TOKEN_INITIALIZED).
+    /// Returns the token information. Fails with `TokenNotRecognized` if the file exists but is unusable. If it is
+    /// missing, the token is reported as uninitialised (without CKF_TOKEN_INITIALIZED).
     pub fn info(&self) -> Result<Info> {
         let bounds = Info {
             min_pin_length: self.config.min_pin_length,
@@ -323,7 +325,7 @@ impl Token {
         Ok(info)
     }
 
-    /// Those of a PIN's three flags that apply after this many wrong passwords.
+    /// Returns which of a PIN's three flags apply after `failures` wrong passwords.
     fn pin_flags(&self, failures: u32, [low, last, locked]: [u64; 3]) -> u64 {
         let low = if failures > 0 { low } else { 0 };
         match self.config.max_failures.saturating_sub(failures) {
@@ -342,14 +344,15 @@ impl Token {
         self.index_for_change().drop_sessions(|_| true);
     }
 
-    /// Closes the token for good. Threads that are still in a call keep it in memory, so the index is emptied too.
+    /// Closes the token permanently. The index is emptied too, because threads still in a call keep the token in
+    /// memory.
     pub fn retire(&self) {
         self.close();
         *self.index_for_change() = Index::empty();
     }
 
-    /// Checks all records and the audit log against the token's own digests. The host (AU) does this, whoever is logged
-    /// in. `watch` gets the number of records that are done, and of all records.
+    /// Verifies all records and the audit log against the token's digests. Runs as the appliance user (AU), regardless
+    /// of any login. `progress` receives the number of records checked so far and the total.
     pub fn verify(&self, watch: &mut dyn FnMut(u64, u64)) -> Result<Report> {
         let store = self.store()?;
         let host = Login::of_host(&store)?;
@@ -365,7 +368,7 @@ impl Token {
         Ok(report)
     }
 
-    /// Whether there is a token's file, usable or not.
+    /// Returns whether the token file exists, even if it is unusable.
     pub fn is_made(&self) -> bool {
         Store::exists(&self.config)
     }
@@ -375,17 +378,17 @@ impl Token {
         &self.config
     }
 
-    /// The rules against attacks that this host's configuration loosens.
+    /// The security rules that this host's configuration relaxes.
     pub fn allowed(&self) -> Allowed {
         self.config.allow
     }
 
-    /// Where the token's file lies.
+    /// The path of the token file.
     pub fn path(&self) -> &std::path::Path {
         &self.config.path
     }
 
-    /// All locks of this token, taken for the moment of a fork.
+    /// Takes all of this token's locks, to be held across a fork.
     pub fn fork_guards(&self) -> ForkGuards<'_> {
         ForkGuards {
             store: self.store.write_for_fork(),

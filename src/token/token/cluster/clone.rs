@@ -1,6 +1,7 @@
-//! A clone: a second cluster with the same content, but with members and an etcd of its own. Both have the same token
-//! id and secrets, so the records of one open at the other (`replicate.rs`). They have no member in common, so each
-//! refuses what the other's members sign. Nothing goes from one to the other by itself.
+//! Cluster cloning. A clone is a second cluster with the same content, but separate members and a separate etcd.
+//!
+//! Both clusters have the same token id and secrets, so each can decrypt the other's records (`replicate.rs`). They
+//! share no member, so each rejects what the other's members sign. Nothing is replicated between them automatically.
 
 use crate::audit::{Event, Note};
 use crate::store::{Change, Store};
@@ -19,7 +20,7 @@ pub(in crate::token) fn leave(change: &mut Change<'_>) -> Result<()> {
     change.enter(Note::of(Event::ApplianceMade).detail("appliance", host.fingerprint()))
 }
 
-/// Makes this host the first member of a cluster of its own, in a file that left another one.
+/// Makes this host the first member of a new cluster, in a token file that has left its previous cluster.
 pub(in crate::token) fn founded(change: &mut Change<'_>, name: &str) -> Result<()> {
     let host = host::own(change)?;
     first_member(change, host, name)?;
@@ -27,10 +28,12 @@ pub(in crate::token) fn founded(change: &mut Change<'_>, name: &str) -> Result<(
 }
 
 impl Token {
-    /// Makes a token where there is none, with everything from another file. This host, called `name`, becomes the
-    /// first member of a new cluster. Nobody has to approve: whoever has the other file open has its seal key. If that
-    /// file was read from a cluster, an officer there approved it ([`Token::welcome_clone`]). `ActionProhibited`: there
-    /// is a token already.
+    /// Creates this token as a copy of another token file. This host, called `name`, becomes the first member of a new
+    /// cluster.
+    ///
+    /// No approval is needed: a caller that has opened the other file already has its seal key. If that file was
+    /// downloaded from a cluster, an officer of that cluster approved it ([`Token::approve_clone`]). Fails with
+    /// `ActionProhibited` if this token already exists.
     pub fn clone_of(&self, other: &Token, name: &str) -> Result<()> {
         check_name(name)?;
         if self.is_made() {

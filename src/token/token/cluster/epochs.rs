@@ -1,9 +1,9 @@
-//! Epochs of a cluster. When a member is removed, a new epoch begins: everything that is written from then on is
-//! encrypted under a secret that this member does not get.
+//! Cluster key epochs. Removing a member starts a new epoch: all later writes are encrypted under a secret that the
+//! removed member does not receive.
 //!
-//! An epoch begins with a record (kind `Epoch`, one for each number), which holds the secret as an HPKE ciphertext to
-//! each member of that moment. The host that begins an epoch puts its record into etcd first, where there can be only
-//! one for each number (`sync::epochs`). Every member then takes the secret from that record, and so does this host.
+//! Each epoch has one record (kind `Epoch`), which holds the secret encrypted with HPKE to each current member. The
+//! host that starts an epoch first writes the record to etcd, which accepts only one per epoch number (`epochs` in the
+//! replication crate). Every member, including that host, then reads the secret from the record.
 
 use crate::audit::{Event, Note};
 use crate::store::{BodyKey, Change, Header, Kind, ReadRecords, Record, RecordRow, Store};
@@ -19,12 +19,13 @@ use strongroom_crypto::{Hash, Secret, hpke};
 use strongroom_model::Id;
 
 const INFO: &[u8] = b"strongroom cluster epoch";
-/// An epoch's record has this byte and the epoch's number (u32 LE), then for each member its id and the secret by HPKE.
+/// The format version of an epoch record. It is followed by the epoch number (u32 LE), then each member's id and
+/// HPKE-encrypted secret.
 const FORM: u8 = 1;
-/// A row of this file about the member that was removed last on this host: the epoch at that time (u32 LE), its id, its
-/// name.
+/// The name of the host-local row that describes the member most recently removed on this host: the epoch at that time
+/// (u32 LE), the member's id and its name.
 const LEFT: &str = "left";
-/// An HPKE ciphertext of 32 bytes.
+/// The length of the HPKE ciphertext of a 32-byte secret.
 const SEALED: usize = 80;
 
 /// The content of an epoch's record.
@@ -34,7 +35,8 @@ struct Beginning {
 }
 
 impl Beginning {
-    /// Form (1), number (u32 LE), then each member's id (16) and ciphertext (80).
+    /// Encodes the format version (1), the epoch number (u32 LE), then each member's id (16 bytes) and ciphertext (80
+    /// bytes).
     fn encode(&self) -> Vec<u8> {
         let mut out = [&[FORM][..], &self.number.to_le_bytes()].concat();
         for (member, sealed) in &self.secrets {
@@ -69,22 +71,22 @@ fn bound_to(token: Id, number: u32, member: Id) -> Vec<u8> {
     [&token.0[..], &number.to_le_bytes(), &member.0].concat()
 }
 
-/// An epoch that is about to begin: its record, which no other host has yet.
+/// A proposed epoch, whose record has not been sent to any other host yet.
 pub struct NewEpoch {
     pub number: u32,
     pub row: RecordRow,
 }
 
-/// What this host learned from the records of epochs.
+/// The result of scanning the epoch records for new secrets.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Learned {
-    /// The highest number whose secret is new to this host.
+    /// The highest epoch whose secret this host has just obtained.
     pub new: Option<u32>,
     /// A later epoch, whose record has no secret for this host.
     pub missing: Option<u32>,
 }
 
-/// Takes the secrets of epochs that this host does not have yet out of their records.
+/// Decrypts and stores the epoch secrets that this host does not have yet.
 pub fn learn(change: &mut Change<'_>) -> Result<Learned> {
     let (mut learned, mut found) = (Learned::default(), BTreeMap::new());
     let (token, present) = (change.token_id(), change.present_epoch());
@@ -105,7 +107,7 @@ pub fn learn(change: &mut Change<'_>) -> Result<Learned> {
         }
     }
     learned.new = found.keys().next_back().copied();
-    // An epoch before the newest one that this host knows was meant for others.
+    // A missing secret only matters if its epoch is later than the newest one that this host obtained.
     learned.missing = learned.missing.filter(|missing| Some(*missing) > learned.new);
     for (number, (secret, by)) in found {
         change.learn_epochs([(number, secret)])?;
@@ -114,16 +116,18 @@ pub fn learn(change: &mut Change<'_>) -> Result<Learned> {
     Ok(learned)
 }
 
-/// The member that began the present epoch; `None` for the first one.
+/// Returns the member that started the current epoch, or `None` in the first epoch.
 pub fn begun_by(store: &Store) -> Result<Option<Id>> {
     let id = id_of(store.token_id(), store.ring().present());
     Ok(store.load(Kind::Epoch, id)?.map(|record| record.header.author))
 }
 
 impl Token {
-    /// Removes a member from the cluster: what it sends is refused from then on. Its keys stay good until a new epoch
-    /// begins. Removing it twice is no error. `ActionProhibited` for this very host, and for a token that is in no
-    /// cluster; `ArgumentsBad` when there is no such member.
+    /// Removes a member from the cluster, so that its messages are rejected. Its keys remain valid until a new epoch
+    /// starts. Removing a member twice succeeds.
+    ///
+    /// Fails with `ActionProhibited` if `id` is this host or the token is not in a cluster, and with `ArgumentsBad` if
+    /// there is no such member.
     pub fn remove_member(&self, access: Access<'_>, id: Id) -> Result<()> {
         may_manage(access, Operation::ManageMembers)?;
         let officer = access.login.ok_or(Error::UserNotLoggedIn)?;
@@ -150,7 +154,7 @@ impl Token {
         removed.map(drop)
     }
 
-    /// The member that was removed last on this host: the epoch at that time, its id and its name.
+    /// Returns the epoch at the most recent member removal on this host, and that member's id and name.
     fn left(&self) -> Result<Option<(u32, Id, String)>> {
         let store = self.store()?;
         let row = store.local(LEFT)?.and_then(|row| store.open_for((LEFT, None), &[], &row));
@@ -162,12 +166,13 @@ impl Token {
         Ok(parts)
     }
 
-    /// The member that was removed last on this host: its id and its name.
+    /// Returns the id and name of the member most recently removed on this host.
     pub fn removed_last(&self) -> Result<Option<(Id, String)>> {
         Ok(self.left()?.map(|(_, id, name)| (id, name)))
     }
 
-    /// Whether an epoch began since this member was removed on this host, and gave it no secret.
+    /// Returns whether a new epoch has started since `member` was removed on this host, and has no secret for that
+    /// member.
     pub fn is_shut_out(&self, member: Id) -> Result<bool> {
         let store = self.store()?;
         let present = store.ring().present();
@@ -181,7 +186,8 @@ impl Token {
         Ok(begins.is_some_and(|begins| !begins.secrets.contains_key(&member)))
     }
 
-    /// Makes a new epoch: its secret is encrypted for each member. `ActionProhibited` when this host is no member.
+    /// Generates a new epoch secret and encrypts it for each member. Fails with `ActionProhibited` if this host is not
+    /// a member.
     pub fn new_epoch(&self, access: Access<'_>) -> Result<NewEpoch> {
         may_manage(access, Operation::ManageMembers)?;
         let officer = access.login.ok_or(Error::UserNotLoggedIn)?;
@@ -203,7 +209,7 @@ impl Token {
         Ok(NewEpoch { number, row: RecordRow { record, keys: Vec::new(), terms: Vec::new() } })
     }
 
-    /// Stores an epoch whose record is in etcd.
+    /// Stores a new epoch locally, after its record has been written to etcd.
     pub fn keep_epoch(&self, access: Access<'_>, store: &Store, new: &NewEpoch) -> Result<()> {
         let member = store.member_id()?.ok_or(Error::ActionProhibited)?;
         self.write_from_members((store, member), |change| {
@@ -223,7 +229,7 @@ impl Token {
         store.member_id()?.map_or(Ok(false), |member| store.is_gone(member))
     }
 
-    /// The present epoch, and how many records are still encrypted under an earlier one.
+    /// Returns the current epoch, and the number of records still encrypted under an earlier one.
     pub fn epoch(&self) -> Result<(u32, u64)> {
         let store = self.store()?;
         Ok((store.ring().present(), store.stale()?))

@@ -1,5 +1,5 @@
-//! What the audit log shows of keys that officers cannot open: which ones were rotated, and which ones an officer
-//! distrusts.
+//! Audit log queries about keys that officers cannot decrypt: which keys were rotated, and which are marked as
+//! distrusted.
 
 use crate::audit::Event;
 use crate::store::Store;
@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use strongroom_base::error::Result;
 use strongroom_model::Id;
 
-/// The keys that were rotated. A first version that was deleted since is among them.
+/// Returns the ids of all rotated keys, including first versions that have since been deleted.
 pub(in crate::token) fn rotated(store: &Store) -> Result<BTreeSet<Id>> {
     let mut found = BTreeSet::new();
     entries(store, 1, &mut |_, entry| {

@@ -1,8 +1,8 @@
-//! When a change that other members need is done: as soon as this host has it, or (`durability = "quorum"`) when the
-//! cluster's majority has it.
+//! Quorum writes. A replicated change normally completes once this host has stored it; with `durability = "quorum"` it
+//! completes only when a majority of the cluster has it.
 //!
-//! Nothing here knows of networks. The agent finds the change in the file's outbox. Where no agent runs, a
-//! [`MajorityWriter`] from the rooms above takes the change to the majority, on the caller's own thread.
+//! This module does no networking. The agent picks the change up from the token file's outbox. If no agent is running,
+//! a [`MajorityWriter`] supplied by a higher layer replicates the change on the caller's thread.
 
 use crate::store::{Fate, Header, Store, sync_lock};
 use crate::token::Token;
@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 use strongroom_base::error::{Error, Result};
 use strongroom_model::config::ClusterConfig;
 
-/// Takes changes to the cluster's majority.
+/// Replicates changes to a majority of the cluster.
 pub trait MajorityWriter: Send + Sync {
-    /// Called before a change: checks that the majority can be reached. `TokenWriteProtected` when it cannot, as far as
-    /// that is known by `until`.
+    /// Checks, before a change is made, that a majority is reachable. Fails with `TokenWriteProtected` if it is known
+    /// by the deadline `until` to be unreachable.
     fn ready<'a>(
         &self,
         token: &'a Token,
@@ -22,9 +22,10 @@ pub trait MajorityWriter: Send + Sync {
     ) -> Result<Box<dyn PendingWrite + 'a>>;
 }
 
-/// One change on its way to the majority.
+/// A change that is being replicated to a majority.
 pub trait PendingWrite {
-    /// Called after the change: waits for its fate. Answers `Pending` at the latest at `until`.
+    /// Waits for the outcome of the change, after it was committed locally. Returns `Pending` if there is none by
+    /// `until`.
     fn await_fate(&mut self, store: &Store, changed: &[Header], until: Instant) -> Result<Fate>;
 }
 
@@ -32,7 +33,7 @@ pub trait PendingWrite {
 #[derive(Debug, PartialEq, Eq)]
 pub enum Way {
     Open,
-    /// It cannot, for this reason.
+    /// The majority is unreachable, for the given reason.
     Shut(String),
     /// The agent is about to connect.
     Opening,
@@ -51,18 +52,19 @@ pub fn way(path: &std::path::Path) -> Way {
     }
 }
 
-/// The error for a change that was not made, because this host cannot reach the cluster's majority.
+/// Returns the error for a change that was rejected because this host cannot reach a majority.
 pub fn refused(why: &str) -> Error {
     Error::TokenWriteProtected.because(format_args!("durability is quorum and {why}; nothing was changed"))
 }
 
-/// How long to sleep before the next look at a change's fate. At first this is short compared with the disk syncs of a
-/// majority. Later it is a twentieth of the time waited so far, so that many who wait for a slow majority cost little.
+/// Returns how long to sleep before polling a change's outcome again. The interval starts short compared with a
+/// majority's disk syncs, and grows to a twentieth of the time already waited, so that many waiters on a slow majority
+/// use little CPU.
 pub fn pause(waited: Duration) -> Duration {
     (waited / 20).clamp(Duration::from_millis(1), Duration::from_millis(20))
 }
 
-/// Sends nothing itself: the agent on this host has to.
+/// A [`MajorityWriter`] that sends nothing and relies on this host's agent.
 pub struct ByOthers;
 
 impl MajorityWriter for ByOthers {
@@ -86,8 +88,8 @@ impl PendingWrite for ByOthers {
     }
 }
 
-/// Waits until the change is settled, until the time `until`, or until `enough` answers true, which is asked about
-/// every 50 ms.
+/// Waits until the change is settled, the deadline `until` passes, or `should_stop` returns true. `should_stop` is
+/// called about every 50 ms.
 pub fn wait(
     store: &Store,
     changed: &[Header],
@@ -97,8 +99,8 @@ pub fn wait(
     const ASK: Duration = Duration::from_millis(50);
     let (since, mut asked, mut seen) = (Instant::now(), Instant::now(), None);
     loop {
-        // Whoever settles the change commits, and so changes the file's version. That is less to read than the change's
-        // own rows.
+        // Settling the change is a commit, which bumps the file's data version. That is cheaper to poll than the
+        // change's rows.
         let version = store.data_version()?;
         if seen != Some(version) {
             seen = Some(version);

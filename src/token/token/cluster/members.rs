@@ -1,9 +1,10 @@
-//! How a host becomes a member of a cluster, and who the other members are.
+//! Cluster membership: the member records, and the protocol by which a host joins.
 //!
-//! A member is a host with its identity (AU, `records::host`), whose key signs what it sends (`sync`). A new host asks
-//! with a [`JoinRequest`]. An officer on a member compares the request's fingerprint and approves. The answer is an
-//! HPKE ciphertext that only the new host opens: the token's secrets, its id and the members so far. HPKE does not
-//! prove who sent it. So both sides then compare a code that only somebody with these secrets can make.
+//! A member is a host whose identity key (the appliance user, AU, in `records::host`) signs its replication messages. A
+//! new host sends a [`JoinRequest`]. An officer on an existing member checks the request's fingerprint and approves it.
+//! The response is an HPKE ciphertext that only the new host can decrypt; it holds the token's secrets, its id and the
+//! current members. HPKE does not authenticate the sender, so both sides then compare a confirmation code derived from
+//! these secrets.
 
 use crate::audit::{Event, Note};
 use crate::store::{BodyKey, Change, Header, Kind, ReadRecords, RecordRow, Ring, Store};
@@ -22,7 +23,7 @@ use strongroom_model::Id;
 use strongroom_model::config::SlotConfig;
 use strongroom_model::object::{Object, Value};
 
-/// Fields of a member's record.
+/// The field tag of the name in a member record.
 const NAME: u64 = 1;
 /// The Ed25519 public key. The record's id is the first 16 bytes of its SHA-256.
 const SIGNS: u64 = 30;
@@ -36,11 +37,11 @@ const LONGEST_NAME: usize = 64;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
     pub id: Id,
-    /// The host's name, for people.
+    /// The human-readable host name.
     pub name: String,
-    /// Ed25519.
+    /// The Ed25519 public key that verifies the member's signatures.
     pub signs: [u8; 32],
-    /// X25519: the secrets of new epochs are encrypted for it.
+    /// The X25519 public key to which new epoch secrets are encrypted.
     pub receives: [u8; 32],
 }
 
@@ -71,15 +72,15 @@ pub fn signs(fields: &Object) -> Option<[u8; 32]> {
     fields.bytes(SIGNS).try_into().ok()
 }
 
-/// A new host's request to join. The private halves of its keys stay in its memory.
+/// A new host's request to join a cluster. The matching private keys stay in that host's memory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JoinRequest {
     pub member: Member,
-    /// X25519: the answer is encrypted for it, and later the secrets of new epochs.
+    /// The X25519 public key to which the response, and later each new epoch secret, is encrypted.
     pub sealed_to: [u8; 32],
 }
 
-/// A request, with the private halves of its keys.
+/// A join request together with its private keys.
 pub struct Joining {
     pub request: JoinRequest,
     seed: Secret,
@@ -87,13 +88,13 @@ pub struct Joining {
 }
 
 impl JoinRequest {
-    /// Form (1), both public keys, then the host's name.
+    /// Encodes the format version (1), both public keys, then the host's name.
     pub fn encode(&self) -> Vec<u8> {
         let Member { name, signs, .. } = &self.member;
         [&[1][..], signs, &self.sealed_to, name.as_bytes()].concat()
     }
 
-    /// `None` for bytes that are no request.
+    /// Parses a join request. Returns `None` if it is malformed.
     pub fn decode(bytes: &[u8]) -> Option<JoinRequest> {
         let (fixed, name) = bytes.split_first_chunk::<65>()?;
         let name = std::str::from_utf8(name).ok().filter(|name| is_name(name))?;
@@ -106,12 +107,13 @@ impl JoinRequest {
         (fixed[0] == 1).then_some(JoinRequest { member, sealed_to })
     }
 
-    /// The request with which a member joined.
+    /// Reconstructs the request with which a member joined.
     pub fn of(member: Member) -> JoinRequest {
         JoinRequest { sealed_to: member.receives, member }
     }
 
-    /// What two people compare: 128 bits of SHA-256 in groups of four hex digits.
+    /// Returns the fingerprint that the operators of both hosts compare: 128 bits of SHA-256, in groups of four hex
+    /// digits.
     pub fn fingerprint(&self) -> String {
         grouped(&Hash::Sha256.digest(&self.encode())[..16])
     }
@@ -131,7 +133,8 @@ pub(in crate::token) fn check_name(name: &str) -> Result<()> {
     is_name(name).then_some(()).ok_or_else(wrong)
 }
 
-/// An officer's approval: `sealed` is the answer for the new host, and `code` is what both sides compare.
+/// An officer's approval of a join request: `sealed` is the encrypted response for the new host, and `code` is the
+/// confirmation code that both sides compare.
 pub struct Welcome {
     pub sealed: Vec<u8>,
     pub code: String,
@@ -142,7 +145,8 @@ fn code(pepper: &Secret, fingerprint: &str) -> String {
 }
 
 impl Joining {
-    /// `ArgumentsBad` for a name that is not allowed: names have 1 to 64 visible ASCII characters.
+    /// Generates the keys for a join request. Fails with `ArgumentsBad` unless `name` is 1 to 64 visible ASCII
+    /// characters.
     pub fn new(name: &str) -> Result<Joining> {
         check_name(name)?;
         let seed = PrivateKey::generate()?;
@@ -152,7 +156,7 @@ impl Joining {
         Ok(Joining { request: JoinRequest { member, sealed_to }, seed, private })
     }
 
-    /// Opens the answer. `EncryptedDataInvalid` when it is for another request.
+    /// Decrypts the response. Fails with `EncryptedDataInvalid` if it belongs to another request.
     pub fn open(&self, sealed: &[u8]) -> Result<Joined<'_>> {
         let fingerprint = self.request.fingerprint();
         let plain = hpke::open(&self.private, WELCOME, fingerprint.as_bytes(), sealed)?;
@@ -168,7 +172,7 @@ impl Joining {
     }
 }
 
-/// An answer, opened.
+/// The decrypted response to a join request.
 pub struct Joined<'a> {
     joining: &'a Joining,
     token: Id,
@@ -177,7 +181,7 @@ pub struct Joined<'a> {
 }
 
 impl Joined<'_> {
-    /// The code that the officer's screen must show, too.
+    /// Returns the confirmation code, which must match the one shown to the approving officer.
     pub fn code(&self) -> String {
         code(&Store::secret_of(self.token, &self.ring, WELCOME), &self.joining.request.fingerprint())
     }
@@ -187,13 +191,13 @@ impl Joined<'_> {
         self.token
     }
 
-    /// Whether the officer let this host in as a member; else as a clone.
+    /// Returns true if the officer approved this host as a member, and false if as a clone.
     pub fn as_member(&self) -> bool {
         self.members.iter().any(|member| member.record.header.id == self.joining.request.member.id)
     }
 
-    /// Makes the token's file on this host. It contains only the members so far, and has a seal of its own.
-    /// `ActionProhibited` when there is a token already.
+    /// Creates the token file on this host, with a new seal. At first it contains only the member records. Fails with
+    /// `ActionProhibited` if a token already exists.
     pub fn make(self, config: &SlotConfig) -> Result<()> {
         if Store::exists(config) {
             return Err(Error::ActionProhibited.because("there is a token already"));
@@ -210,8 +214,8 @@ impl Joined<'_> {
 }
 
 impl Token {
-    /// Makes this token the first member of a cluster. Later members get everything in it. `ActionProhibited` when it
-    /// is a member already.
+    /// Makes this token the first member of a new cluster. Members that join later receive all of its content. Fails
+    /// with `ActionProhibited` if it is already a member.
     pub fn found_cluster(&self, access: Access<'_>, name: &str) -> Result<()> {
         may_manage(access, Operation::ManageMembers)?;
         check_name(name)?;
@@ -222,7 +226,7 @@ impl Token {
                 return Err(Error::ActionProhibited.because("this token is a member of a cluster already"));
             }
             let host = host::own(change)?;
-            // A backup may still have the members of its former cluster. They are no members here.
+            // A restored backup may still list the members of its former cluster. They do not belong to the new one.
             drop_members(change)?;
             first_member(change, host, name)?;
             change.audit(access.login, Note::of(Event::ClusterFounded).object(host.id))
@@ -230,15 +234,16 @@ impl Token {
         .map(drop)
     }
 
-    /// An officer lets a host in, after comparing its fingerprint. `PublicKeyInvalid` when the host's keys are invalid.
-    /// The caller sends the member's record to the others before it answers the host. A second call makes no second
-    /// record.
+    /// Approves a join request, after the officer has checked its fingerprint. Fails with `PublicKeyInvalid` if the
+    /// host's keys are invalid.
+    ///
+    /// The caller replicates the new member record before it responds to the host. Repeating the call does not create a
+    /// second record.
     pub fn welcome(&self, access: Access<'_>, request: &JoinRequest) -> Result<Welcome> {
         self.let_in_host(access, request, false)
     }
 
-    /// As `welcome`, for a host that takes everything here into a cluster of its own, and does not become a member of
-    /// this one.
+    /// Like `approve_join`, but for a host that copies this token into a separate cluster instead of becoming a member.
     pub fn welcome_clone(&self, access: Access<'_>, request: &JoinRequest) -> Result<Welcome> {
         self.let_in_host(access, request, true)
     }
@@ -291,7 +296,7 @@ impl Token {
         Ok(members)
     }
 
-    /// The id that all members' tokens, and clones, have.
+    /// Returns the token id, which is the same on all members and clones.
     pub fn id(&self) -> Result<Id> {
         Ok(self.store()?.token_id())
     }
@@ -301,14 +306,15 @@ impl Token {
         self.store()?.member_id()
     }
 
-    /// Writes what other members sent, or what they are known to have. It is not sent to them again, and nobody waits
-    /// for a majority. `TokenNotRecognized` when the file no longer belongs to the member `member`.
+    /// Runs a transaction that stores changes received from other members, or already known to them. They are not
+    /// replicated again, and there is no quorum wait. Fails with `TokenNotRecognized` if the file no longer belongs to
+    /// `member`.
     pub fn write_from_members<T>(
         &self,
         (store, member): (&Store, Id),
         work: impl FnOnce(&mut Change<'_>) -> Result<T>,
     ) -> Result<T> {
-        // The other members have it, or send it again, so nobody has to wait for the disk.
+        // No disk sync is needed: the other members have these changes and can send them again.
         self.write(store, Durable::InOrder, |change| {
             if change.member_id() != Some(member) {
                 return Err(Error::TokenNotRecognized.because("the token was initialised anew"));

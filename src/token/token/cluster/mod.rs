@@ -1,4 +1,4 @@
-//! A token on several hosts: its members, the epochs of its keys, and what the hosts must settle among themselves.
+//! Clustering of a token across hosts: membership, key epochs, quorum writes, conflict repair and cloning.
 
 pub(in crate::token) mod clone;
 pub mod epochs;

@@ -1,16 +1,16 @@
-//! Repairs after hosts of a cluster were cut off from each other and went on writing, so that no key is lost.
+//! Reconciliation after a network partition, so that conflicting writes never lose a key.
 //!
-//! When two versions of a user's record meet, one gives way (`store::merge`). That version may be the only one with
-//! certain keys of the user, or with the user's keys under a new reset key. So on every host that sees a version give
-//! way, the other version [`inherit`]s these keys. The other repairs need secrets that only people have, so they happen
-//! at logins:
+//! When two versions of a user record conflict, one is discarded (`store::merge`). The discarded version may be the
+//! only one that has some of the user's keys, or has them escrowed under a new reset key. So on every host that
+//! resolves the conflict, the winning version [`inherit`]s those keys. The remaining repairs need secrets that are only
+//! available at login:
 //!
-//! * When an officer logs in (policy `keeps`), unlinked keys are linked, and users' keys that lie under an earlier
-//!   reset key are encrypted under the present one.
-//! * When a user logs in, what is encrypted for the user's earlier keys is moved to the present ones. Unlinked keys are
-//!   linked by the password that they came with.
+//! * When an officer logs in (reset policy `keeps`), unlinked keys are linked, and user keys escrowed under an earlier
+//!   reset key are re-encrypted under the current one.
+//! * When a user logs in, data encrypted for the user's earlier keys is re-encrypted for the current ones. Unlinked
+//!   keys are linked using the password that protects them.
 //!
-//! All of this may happen again, on any host. A repair that fails waits for the next login, and prevents no login.
+//! All repairs can be repeated, on any host. A failed repair never blocks a login, and is retried at the next one.
 
 use crate::audit::{Event, Note};
 use crate::store::{BodyKey, Change, Header, Kind, ReadRecords, RecordRow, Store};
@@ -32,9 +32,9 @@ use strongroom_model::Id;
 use strongroom_model::object::Object;
 use strongroom_model::token::Role;
 
-/// For tests.
+/// Accessors for tests.
 impl Login {
-    /// Whether the present keys alone open a data key.
+    /// Returns whether the user's current keys alone can unwrap a data key.
     #[doc(hidden)]
     pub fn opens(&self, object: Id, wrapped: &[u8]) -> bool {
         self.keys.open_data_key(object, self.user, wrapped).is_ok()
@@ -47,7 +47,7 @@ impl Login {
 }
 
 impl User {
-    /// The keys of a record that gives way, if something may be encrypted for them: officers own nothing.
+    /// Returns the keys to preserve when this record loses a conflict. Returns `None` for officers, who own no objects.
     pub(in crate::token) fn gives_way(&self) -> Option<UnlinkedKeys> {
         (self.role == Role::User).then(|| UnlinkedKeys {
             public: self.public,
@@ -57,7 +57,7 @@ impl User {
         })
     }
 
-    /// Takes over what only the other version has. Answers whether there was anything.
+    /// Merges in what only the other version has. Returns whether this record changed.
     fn inherit(&mut self, other: &User) -> bool {
         let same = self.public == other.public;
         let known = |user: &User| {
@@ -68,7 +68,7 @@ impl User {
         let gives_way = if same { None } else { other.gives_way() };
         self.earlier_keys.join(&self.public, &other.earlier_keys, gives_way);
         if self.role == Role::Officer {
-            // The present keys open what was encrypted for the officer's earlier ones.
+            // The current keys can decrypt what was encrypted for the officer's earlier ones.
             if self.earlier_keys.leads(&self.public, &other.public) {
                 self.inherit_reset_keys(other);
             }
@@ -94,15 +94,13 @@ impl User {
     }
 }
 
-/// Whether a version that gives way may have something that no other version has: a user's keys, or restrictions of a
-/// key.
+/// Returns whether a discarded version may hold data that no other version has: a user's keys, or a key's restrictions.
 pub fn leaves_something(gives_way: &RecordRow) -> bool {
     let Header { kind, id, .. } = gives_way.record.header;
     matches!(kind, Kind::User | Kind::Token) || kind == Kind::Object && restrictions::is_record(id)
 }
 
-/// The record on this host takes over what only another version has; one of the two gave way. The result is sent to the
-/// other members.
+/// Merges into the local record what only the other version of a conflict has, and replicates the result.
 pub fn inherit(change: &mut Change<'_>, gives_way: &RecordRow) -> Result<()> {
     let other = gives_way.record.header;
     if !leaves_something(gives_way) {
@@ -136,7 +134,7 @@ pub fn inherit(change: &mut Change<'_>, gives_way: &RecordRow) -> Result<()> {
 }
 
 impl Token {
-    /// Called at a login: repairs what this person's keys can repair.
+    /// Runs the repairs that need the keys of the user who just logged in.
     pub(in crate::token) fn mend(&self, store: &Store, login: &Arc<Login>) {
         let mended = match login.role {
             _ if store.read_only() => Ok(()),
@@ -188,8 +186,8 @@ impl Token {
         mended.map(drop)
     }
 
-    /// Moves what is encrypted for a user's earlier keys to the present ones. Looks only at objects that changed on
-    /// this host since the last time.
+    /// Re-encrypts data from a user's earlier keys to the current ones. Checks only the objects that changed on this
+    /// host since the last checkpoint.
     fn catch_up_keys(&self, store: &Store, login: &Arc<Login>) -> Result<()> {
         let earlier = login.earlier();
         if earlier.is_empty() {
@@ -233,12 +231,12 @@ impl Token {
     }
 }
 
-/// The place is written after so many changes of the file, even if nothing had to be moved. Until then, each login
-/// looks at these changes again.
+/// The number of file changes after which the checkpoint is saved even if nothing was re-encrypted. Until then, each
+/// login rescans these changes.
 const SELDOM: u64 = 1_000;
 
-/// Up to this place in the file's change log, nothing is encrypted for a user's earlier keys any more. The place is
-/// stored as a row of `meta`, with a hash of the earlier keys.
+/// A position in the file's change log up to which nothing remains encrypted for a user's earlier keys. It is stored as
+/// a row of `meta`, with a hash of the earlier keys.
 struct Place {
     row: String,
     keys: [u8; 32],

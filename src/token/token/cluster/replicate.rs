@@ -1,11 +1,11 @@
-//! Copies keys and users to a *clone*: another token with the same id and secrets. Its cluster was made from this one
-//! or from a backup, and goes its own way since. The files of both tokens are on this host; the clone's other members
-//! get the copies from there.
+//! Copies keys and users to a *clone*: a token with the same id and secrets, whose cluster was created from this one or
+//! from a backup and has been independent since. Both token files are on this host; the clone replicates the copies to
+//! its other members.
 //!
-//! A record is copied as it lies in the file. So a private key stays encrypted, and keeps its id, its owner and its
-//! sharers. These users must exist there. If some have other keys there, since a new password, the object's data key is
-//! encrypted for these. `store::merge` decides which of two versions stays, as between hosts: nothing newer is
-//! overwritten. What was destroyed in another cluster stays destroyed; a token alone does not remember it.
+//! A record is copied in its stored form, so a private key stays encrypted and keeps its id, owner and grantees. These
+//! users must exist at the destination. If a password change gave one of them different keys there, the object's data
+//! key is wrapped for those. As between hosts, `store::merge` resolves conflicts: nothing newer is overwritten. An
+//! object destroyed in a destination cluster stays destroyed; a standalone token keeps no tombstones.
 
 mod belongings;
 
@@ -36,7 +36,7 @@ use strongroom_model::object::Object;
 use strongroom_model::token::{Handle, Role};
 
 impl Taken {
-    /// The error if nothing else was to be copied.
+    /// Returns the error to report for this outcome if no other record was copied.
     fn refusal(self) -> Option<Error> {
         match self {
             Taken::Newer => Some(refused("what is there of it is newer, and stays")),
@@ -60,17 +60,17 @@ fn holders(row: &RecordRow) -> impl Iterator<Item = Id> {
     row.keys.iter().map(|(holder, _)| *holder)
 }
 
-/// Two tokens, and who is logged in at each.
+/// The source and destination tokens of a copy, with the login at each.
 struct Way<'a> {
     to: &'a Token,
     from: (Arc<Store>, &'a Arc<Login>),
     there: (Arc<Store>, &'a Arc<Login>),
 }
 
-/// An object on its way, as it will lie in the other file.
+/// An object prepared for the destination, in the form in which it will be stored.
 struct Copied {
     row: RecordRow,
-    /// Who has it, as they are there.
+    /// The object's grantees, as recorded at the destination.
     holders: Vec<User>,
     result: Taken,
 }
@@ -93,7 +93,8 @@ impl Token {
         self.replicate_records(access, &ids, to, there)
     }
 
-    /// The versions of a key that an officer names by its id, or the object itself. `ArgumentsBad`: there is none.
+    /// Returns the ids of all versions of the key with this record id, or just `id` if it has no other versions. For
+    /// officers. Fails with `ArgumentsBad` if there is no such object.
     pub fn versions_of_record(&self, access: Access<'_>, id: Id) -> Result<Vec<Id>> {
         policy::may_to_record(access, Operation::Replicate, Id::NONE, true)?;
         let store = self.store()?;
@@ -112,10 +113,14 @@ impl Token {
         Ok(versions)
     }
 
-    /// Copies objects to another token, by their ids. What is newer there stays; if nothing else was to be copied, it is an error. Their owner may do so, or an officer; they must be
-    /// logged in here (`access`) and there. `ActionProhibited`: the tokens have different root secrets; the owner or a
-    /// sharer is missing there, or has other keys there, and the caller cannot open the object for them; or the object
-    /// there is newer or was destroyed. `ArgumentsBad`: there is no such object.
+    /// Copies objects to another token, by id. The caller must be their owner or an officer, and be logged in at both
+    /// the source (`access`) and the destination. Newer versions at the destination are kept.
+    ///
+    /// Fails with `ArgumentsBad` if there is no such object, and with `ActionProhibited` if:
+    /// * the tokens have different root secrets;
+    /// * the owner or a grantee is missing at the destination, or has different keys there and the caller cannot
+    ///   decrypt the object for them;
+    /// * nothing was copied because the object is newer or destroyed at the destination.
     pub fn replicate_records(
         &self,
         access: Access<'_>,
@@ -159,7 +164,7 @@ impl Token {
         Ok(copies.iter().map(|copied| copied.result).collect())
     }
 
-    /// An object as it will lie in the other file, if the caller may copy it.
+    /// Checks that the caller may copy an object, and converts it to the form stored at the destination.
     fn copy_of(&self, way: &Way<'_>, access: Access<'_>, there: Access<'_>, id: Id) -> Result<Copied> {
         let row = way.from.0.whole(id)?.filter(|row| row.record.header.kind == Kind::Object);
         let row = row.ok_or_else(|| no_object(id))?;
@@ -171,7 +176,7 @@ impl Token {
         }
         let present = way.there.0.whole(id)?;
         if let Some(present) = present.as_ref().filter(|row| row.record.header.kind == Kind::Object) {
-            // By now, the object may belong to somebody else there.
+            // The object may have a different owner at the destination by now.
             let owner = whose(&present.record, |record| way.there.0.open_body(record, BodyKey::Seal))?;
             let private = present.record.header.owner != Id::NONE;
             policy::may_to_record(there, Operation::Replicate, owner, private)?;
@@ -182,9 +187,11 @@ impl Token {
         Ok(Copied { row, holders, result })
     }
 
-    /// Copies a user, with the password, to another token. An officer may do so, logged in here and there. The user's
-    /// objects are copied separately. `ActionProhibited`: as for objects; or another user has the name there; or the
-    /// user has other keys there, for which something is encrypted. `ArgumentsBad`: there is no such user.
+    /// Copies a user, including the password but not the objects, to another token. The caller must be an officer
+    /// logged in at both tokens.
+    ///
+    /// Fails with `ArgumentsBad` if there is no such user. Fails with `ActionProhibited` as for objects, if the name is
+    /// taken at the destination, or if the user has different keys there that still protect objects.
     pub fn replicate_user(
         &self,
         access: Access<'_>,
@@ -199,7 +206,7 @@ impl Token {
         let id = user.header.id;
         let row = way.sealed_there(&way.from.0.whole(id)?.ok_or_else(|| nobody(name))?)?;
         let present = way.there.0.whole(id)?;
-        // The record there may differ from this one, because it was adapted when it first came.
+        // The destination's record may differ from this one, because it was adapted when it was first copied.
         let verdict = way.verdict(present.as_ref(), &row)?;
         if let Some(refusal) = verdict.refusal() {
             return Err(refusal);
@@ -248,15 +255,15 @@ impl Token {
         Ok(Way { to, from: (from_store, login(access)?), there: (there_store, login(there)?) })
     }
 
-    /// The users who hold a copy of the data key, or own a public object, as they are there. All of them must
-    /// exist there. For those who have other keys there, the data key is encrypted anew.
+    /// Returns the destination's records of the object's grantees, or of the owner of a public object. All of them must
+    /// exist there. Rewraps the data key for those whose keys differ at the destination.
     fn holders_there(&self, way: &Way<'_>, row: &mut RecordRow, owner: Id) -> Result<Vec<User>> {
         let (id, private) = (row.record.header.id, row.record.header.owner != Id::NONE);
         let public_owner = Some(owner).filter(|owner| !private && *owner != Id::NONE);
         let holders: Vec<Id> = row.keys.iter().map(|(holder, _)| *holder).chain(public_owner).collect();
         let (mut there, mut missing, mut data_key) = (Vec::new(), Vec::new(), None);
         for holder in holders {
-            // A user who was deleted here can open it neither here nor there.
+            // A user deleted at the source cannot decrypt the object at either token.
             let Some(here) = way.from.0.user(holder)? else { continue };
             let Some(now) = way.there.0.user(holder)? else {
                 missing.push(here.name);
@@ -289,8 +296,8 @@ impl Token {
         }
     }
 
-    /// The data key of a private object, if the person who is logged in here has it. With reset policy `keeps`, an officer
-    /// opens it with the owner's keys.
+    /// Returns the data key of a private object, if the user logged in at the source can unwrap it. With reset policy
+    /// `keeps`, an officer unwraps it with the owner's escrowed keys.
     fn data_key(&self, way: &Way<'_>, row: &RecordRow, owner: Id) -> Result<Option<Secret>> {
         let (id, login) = (row.record.header.id, way.from.1);
         let of = |holder: Id| row.keys.iter().find(|(of, _)| *of == holder).map(|(_, wrapped)| wrapped);
@@ -304,12 +311,12 @@ impl Token {
         };
         let Some(secret) = login.take_reset_key(&officer) else { return Ok(None) };
         let keys = ResetKey { secret, which: officer.reset_which }.keys_of(&owner)?;
-        // Keys that the owner had earlier may be the ones that open it.
+        // The data key may be wrapped for the owner's earlier keys.
         let all = std::iter::once(keys.clone()).chain(owner.earlier_keys.open(owner.header.id, &keys));
         Ok(all.filter_map(|keys| keys.open_data_key(id, owner.header.id, wrapped).ok()).next())
     }
 
-    /// Records on this side that something is copied, before it is there.
+    /// Writes the source's audit entries, before the records are stored at the destination.
     fn tell(&self, way: &Way<'_>, notes: impl Iterator<Item = Note>) -> Result<()> {
         let to = way.to.origin_of(&way.there.0)?;
         self.write(&way.from.0, Durable::AsConfigured, |change| {
@@ -318,8 +325,8 @@ impl Token {
         })
     }
 
-    /// Records on this side that a user is copied. With policy `keeps`, returns this token's reset key, under which the
-    /// user's keys lie.
+    /// Writes the source's audit entry for copying a user. With reset policy `keeps`, returns the source's reset key,
+    /// under which the user's keys are escrowed.
     fn tell_of_user(
         &self,
         way: &Way<'_>,
@@ -338,7 +345,7 @@ impl Token {
         })
     }
 
-    /// The name of this token in the other one's log: its host's identity, which no clone shares.
+    /// Returns the name of this token for the other token's audit log: its host identity, which no clone shares.
     fn origin_of(&self, store: &Store) -> Result<String> {
         let host = host::load(store)?;
         Ok(host.map_or_else(|| self.path().display().to_string(), |host| host.id.to_string()))
@@ -346,7 +353,7 @@ impl Token {
 }
 
 impl Way<'_> {
-    /// Which version stays, decided as between hosts.
+    /// Decides which version wins, by the same rules as between hosts.
     fn verdict(&self, there: Option<&RecordRow>, row: &RecordRow) -> Result<Taken> {
         // The copies of the data key may be for other keys of the same users.
         if there.is_some_and(|there| there.record == row.record && holders(there).eq(holders(row))) {
@@ -358,12 +365,12 @@ impl Way<'_> {
         }
     }
 
-    /// The record, encrypted under the epoch of the other cluster: each cluster has its own.
+    /// Re-encrypts the record under the destination's epoch secret. Each cluster has separate epochs.
     fn sealed_there(&self, row: &RecordRow) -> Result<RecordRow> {
         self.there.0.sealed_here(row, |record| self.from.0.open_body(record, BodyKey::Seal))
     }
 
-    /// Checks that the record is undamaged, as far as the person who is logged in there can open it.
+    /// Verifies the record's integrity, if the user logged in at the destination can decrypt it.
     fn opens(&self, row: &RecordRow) -> Result<()> {
         let (id, login) = (row.record.header.id, self.there.1);
         let key = match row.keys.iter().find(|(holder, _)| *holder == login.user) {
@@ -376,7 +383,7 @@ impl Way<'_> {
     }
 }
 
-/// `ActionProhibited` if a user's new keys do not open what is there for those of before.
+/// Fails with `ActionProhibited` if the user's new keys cannot decrypt the objects encrypted for the previous keys.
 fn opens_all_of(change: &Change<'_>, before: &User) -> Result<()> {
     let id = before.header.id;
     let Some(user) = change.user(id)?.filter(|user| user.role == Role::User) else { return Ok(()) };

@@ -1,5 +1,5 @@
-//! The door to the package `strongroom-sync`, which synchronises tokens with the other members of their clusters. The
-//! library itself knows nothing of etcd. Without that package, only an agent synchronises the tokens of this host.
+//! The interface to the replication crate, which replicates tokens between cluster members. The token crate does not
+//! depend on etcd. If no implementation is registered, only an agent replicates this host's tokens.
 
 use super::majority::{ByOthers, MajorityWriter};
 use crate::token::Token;
@@ -7,12 +7,12 @@ use std::any::Any;
 use std::sync::OnceLock;
 use strongroom_model::config::SlotConfig;
 
-/// Synchronises the tokens that this process uses, while no agent does.
+/// Replicates the tokens that this process uses, while no agent is running.
 pub trait ClusterSync: MajorityWriter {
-    /// Starts a thread for a slot. Touches no file and waits for nothing.
+    /// Starts a replication thread for a slot. Does no file access and does not block.
     fn start(&self, _: &SlotConfig) {}
 
-    /// Stops all threads of this process and waits for their end.
+    /// Stops and joins all replication threads of this process.
     fn stop(&self) {}
 
     /// Called before a fork. Returns the tokens of all threads, whose files must be closed, and a lock that must be held
@@ -21,7 +21,7 @@ pub trait ClusterSync: MajorityWriter {
         (Vec::new(), Box::new(()))
     }
 
-    /// Called in a forked child, which has none of its parent's threads.
+    /// Resets the state in a forked child, which inherits none of its parent's threads.
     fn forget_parents(&self) {}
 }
 
@@ -29,7 +29,8 @@ impl ClusterSync for ByOthers {}
 
 static CLUSTER_SYNC: OnceLock<&'static dyn ClusterSync> = OnceLock::new();
 
-/// What `set_cluster_sync` was given, or else what leaves all work to the agent.
+/// Returns the implementation registered with `set_cluster_sync`, or a default that leaves all replication to the
+/// agent.
 pub fn cluster_sync() -> &'static dyn ClusterSync {
     CLUSTER_SYNC.get().copied().unwrap_or(&ByOthers)
 }

@@ -1,5 +1,5 @@
-//! Whom an application may log in as. A service asks this before it tries a password, so that a client cannot lock users
-//! who are not its own by guessing.
+//! Per-client login allowlists. A service checks the allowlist before it verifies a password, so that a client cannot
+//! lock out other clients' users by guessing.
 
 use crate::audit::Process;
 use crate::store::Store;
@@ -11,18 +11,18 @@ use strongroom_base::error::{Error, Result};
 use strongroom_model::token::Role;
 
 impl Token {
-    /// From now on, this application may log in as these people only. Nobody in the list: as anybody.
+    /// Restricts this application to logging in as the given users. An empty list allows any user.
     pub fn admit_only(&self, people: &[String]) {
         *self.admitted.write() = people.to_vec();
     }
 
-    /// Whether this application is that of a service's client which has no rights on the token's file. Such a one makes no
-    /// token, also where none is yet: it would be its officer.
+    /// Returns whether this application is a service client without rights to the token file. Such a client may not
+    /// initialise the token, even if none exists yet, because it would become the officer.
     pub fn is_strangers(&self) -> bool {
         self.is_strangers.load(Ordering::Relaxed)
     }
 
-    /// The client runs as the service's own account, or as root: it could make the file itself.
+    /// Marks the client as privileged: it runs as the service's account or as root, so it could create the file itself.
     pub fn is_of_the_house(&self) {
         self.is_strangers.store(false, Ordering::Relaxed);
     }
@@ -33,8 +33,9 @@ impl Token {
         admitted.is_empty() || admitted.iter().any(|one| one == name)
     }
 
-    /// The source that wrong passwords for this user count against, if they must not lock the user. A caller of a service
-    /// can lock only an officer who is named among its users: otherwise it could shut out the one who would revoke it.
+    /// Returns the source to which this user's failed logins are charged, or `None` if they count against the user. A
+    /// service client can lock only an officer who is on its allowlist; otherwise it could lock out the officer who
+    /// would revoke it.
     pub(in crate::token) fn failure_source(&self, user: &User) -> Option<Source> {
         if user.role == Role::Officer { self.officer_failure_source(&user.name) } else { None }
     }
@@ -43,7 +44,7 @@ impl Token {
         Source::of_caller().filter(|_| !self.admitted.read().iter().any(|one| one == name))
     }
 
-    /// `ActionProhibited` if this application may not log in as the user.
+    /// Fails with `ActionProhibited` if this application may not log in as the user.
     pub(in crate::token) fn may_log_in_as(&self, name: &str) -> Result<()> {
         if self.admits(name) {
             return Ok(());
@@ -53,8 +54,8 @@ impl Token {
         Err(Error::ActionProhibited.because(format_args!("{process} may not log in as {name}: see {list}")))
     }
 
-    /// The user whom a PIN without a name belongs to: the slot's default user or officer. If the application may not
-    /// log in as that one, the first one as whom it may.
+    /// Returns the user that a PIN without a name refers to: the slot's default user or officer. If that user is not on
+    /// the allowlist, returns the first listed user with this role.
     pub(in crate::token) fn usual_user(&self, store: &Store, role: Role) -> Result<Option<User>> {
         let default = match role {
             Role::User => &self.config.default_user,

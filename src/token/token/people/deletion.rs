@@ -1,4 +1,4 @@
-//! Deletion: an officer deletes a user with what they own, and every process ends their logins.
+//! User deletion: an officer deletes a user and their objects, and every process ends that user's logins.
 
 use crate::audit::{Event, Note};
 use crate::store::Kind;
@@ -15,9 +15,11 @@ use strongroom_base::error::{Error, Result};
 use strongroom_model::token::Role;
 
 impl Token {
-    /// An officer deletes a user. Answers how many private objects were destroyed with them. Without `destroy`, a user
-    /// who owns any stays (`ActionProhibited`), because nobody else could ever open these objects. Officers cannot
-    /// delete themselves, so one officer always stays. `ArgumentsBad`: there is no such user.
+    /// Deletes a user, and returns the number of private objects destroyed with them. Requires an officer.
+    ///
+    /// Without `destroy`, fails with `ActionProhibited` if the user owns private objects, because nobody else could
+    /// ever decrypt them. Officers cannot delete themselves, so at least one always remains. Fails with `ArgumentsBad`
+    /// if there is no such user.
     pub fn delete_user(&self, access: Access<'_>, name: &str, destroy: bool) -> Result<usize> {
         let officer = Self::officer(access, Operation::ManageUsers)?;
         let store = self.store()?;
@@ -41,13 +43,13 @@ impl Token {
             if user.role == Role::Officer {
                 part_with(change, officer, &user, policy)?;
             }
-            // The counter outlives the user, whom a restore may bring back.
+            // The logout counter outlives the user, because a restore may bring the user back.
             client::count_logout(change, id)?;
             change.remove(Kind::User, id)?;
             change.audit(access.login, note)?;
             Ok(many)
         })?;
-        // The user is deleted, whatever this returns: the next look at the file sees it, too.
+        // The deletion is committed even if this refresh fails; the next poll of the file picks it up.
         let _ = self.look(&store);
         Ok(destroyed)
     }

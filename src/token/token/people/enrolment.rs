@@ -1,4 +1,4 @@
-//! How machines become clients of the token, and cease to be (`records/client.rs`).
+//! Client enrolment: inviting, enrolling and revoking remote machines (`records/client.rs`).
 
 use crate::audit::{Event, Note};
 use crate::store::{Change, Kind, Store};
@@ -16,19 +16,19 @@ use strongroom_client::transport::enrolment::Code;
 use strongroom_crypto::{Hash, Secret};
 use strongroom_model::Id;
 
-/// How long an invitation is good.
+/// How long an invitation is valid.
 const INVITATION: Duration = Duration::from_secs(60 * 60);
 
-/// A certificate's common name has no more characters.
+/// The maximum length of a client name, which is the limit for a certificate's common name.
 const LONGEST_NAME: usize = 64;
 
-/// The seconds since 1970. Hosts have no other time in common.
+/// Returns the Unix time in seconds, the only clock that hosts have in common.
 pub fn wall_clock() -> u64 {
     SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
 }
 
 impl Client {
-    /// Whether its invitation is too old, or else its certificate.
+    /// Returns whether the client's invitation or certificate has expired.
     pub fn has_expired(&self) -> bool {
         [self.invited_until, self.valid_until].into_iter().flatten().any(|until| until <= wall_clock())
     }
@@ -38,16 +38,18 @@ impl Client {
     }
 }
 
-/// What an invited machine shows. It differs from host to host, so only this one takes the code.
+/// Returns the digest of an invitation code. It includes this host's public key, so only this host accepts the code.
 fn proof_of_code(store: &Store, code: &Code) -> Result<Vec<u8>> {
     let host = host::load(store)?.ok_or(Error::TokenNotRecognized)?;
     Ok(Hash::Sha256.digest(&[&code[..], &host.public].concat()).to_vec())
 }
 
 impl Token {
-    /// An officer invites a machine, which may then log in as these users, or as anybody if there are none. Its certificate
-    /// ends after `valid`. An earlier invitation for the name ends. `ArgumentsBad` for a name that no client can have, or a
-    /// user who is not there; `ActionProhibited` if a client of this name is enrolled. `code` must be new and unguessable.
+    /// Invites a client, which may then log in as `users`, or as any user if the list is empty. Its certificate expires
+    /// after `valid`. Replaces an earlier invitation for the same name. `code` must be fresh and unguessable.
+    ///
+    /// Requires an officer. Fails with `ArgumentsBad` for an invalid name or an unknown user, and with
+    /// `ActionProhibited` if a client with this name is enrolled.
     pub fn invite(
         &self,
         access: Access<'_>,
@@ -91,12 +93,12 @@ impl Token {
         })
     }
 
-    /// A machine shows its code, and gets the certificate that `certify` makes. `PinIncorrect` for a code that this host does
-    /// not wait for, and `PinExpired` for one that is too old.
+    /// Redeems an invitation code, and returns the certificate issued by `certify`. Fails with `PinIncorrect` if this
+    /// host has no such invitation, and with `PinExpired` if it has expired.
     pub fn enroll(&self, code: &Code, certify: impl FnOnce(&Client) -> Result<Vec<u8>>) -> Result<Vec<u8>> {
         let store = self.store()?;
         let proof = proof_of_code(&store, code)?;
-        // Anybody may try a code, so a wrong one takes no turn to write.
+        // Unauthenticated callers can try codes, so reject a wrong one without taking the write lock.
         let invited = Client::with_proof(&*store, &proof)?.ok_or(Error::PinIncorrect)?;
         if invited.has_expired() {
             return Err(Error::PinExpired);
@@ -110,13 +112,13 @@ impl Token {
             change.enter(client.note(Event::ClientEnrolled).detail("certificate", hex(&client.proof)))
         });
         match written {
-            // The code is spent, and the other hosts hear of the client later.
+            // The code is used up, and the client record will reach the other hosts later.
             Ok(()) | Err(Error::Pending) => Ok(certificate),
             Err(error) => Err(error),
         }
     }
 
-    /// An officer takes a client away, or its invitation. `ArgumentsBad` if there is none of this name.
+    /// Revokes a client or its invitation. Requires an officer. Fails with `ArgumentsBad` if no client has this name.
     pub fn revoke(&self, access: Access<'_>, name: &str) -> Result<()> {
         may_manage(access, Operation::ManageMembers)?;
         let officer = access.login.ok_or(Error::UserNotLoggedIn)?;
@@ -147,7 +149,8 @@ impl Token {
         Ok(client.filter(|client| client.invited_until.is_none()))
     }
 
-    /// The names of the users whom a client may log in as. A user who was deleted has a name that nobody can have.
+    /// Returns the names of the users that a client may log in as. A deleted user is listed under a placeholder that is
+    /// not a valid name.
     pub fn users_of(&self, client: &Client) -> Result<Vec<String>> {
         let store = self.store()?;
         let name = |id: &Id| Ok(store.user(*id)?.map_or_else(|| format!("deleted:{id}"), |user| user.name));
@@ -155,7 +158,7 @@ impl Token {
     }
 }
 
-/// Two hosts that were apart may both have invited a client of one name.
+/// Returns all clients with this name. There can be several if partitioned hosts each invited one.
 fn named(change: &Change<'_>, name: &str) -> Result<Vec<Client>> {
     Ok(Client::all(change)?.into_iter().filter(|client| client.name == name).collect())
 }

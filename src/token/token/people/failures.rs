@@ -1,8 +1,8 @@
-//! Counting wrong passwords. Each distinct wrong password counts once: repeating it teaches a guesser nothing, and a server
-//! with a stale PIN must not lock its user.
+//! Failed-login counting. Each distinct wrong password counts once: repeating a guess reveals nothing, and a server
+//! with a stale PIN must not lock its user out.
 //!
-//! Most failures count in the user's record, and lock the user on all hosts. Two kinds count in a row of this host's `meta`
-//! table instead, and shut out only their [`Source`].
+//! Most failures are counted in the user record, and lock the user on all hosts. Two kinds are counted in this host's
+//! `meta` table instead, and block only their [`FailureSource`].
 
 use crate::audit::Process;
 use crate::store::{Change, ReadRecords};
@@ -12,25 +12,26 @@ use strongroom_crypto::hash::Hmac;
 use strongroom_crypto::{Hash, Secret};
 use strongroom_model::Id;
 
-/// All callers together get this many times `max_failures` guesses for an officer. One person may control many accounts.
+/// Limits the guesses at an officer's password from all callers combined to this multiple of `max_failures`, since one
+/// attacker may control many accounts.
 const MAX_CALLERS: u32 = 20;
 
 const SOURCE_LENGTH: usize = 8;
 const ENTRY_LENGTH: usize = SOURCE_LENGTH + size_of::<FailureTag>();
 
-/// Identifies a wrong password. It is derived from the Argon2id result, so that a stored tag is no fast hash of a password that
-/// may be one typo away from the right one.
+/// Returns a tag that identifies a wrong password. It is derived from the Argon2id output, so a stored tag is not a
+/// fast hash of a password that may be one typo away from the correct one.
 pub(super) fn tag(kek: &Secret) -> FailureTag {
     Hmac::sha256(kek, &[b"failed password"]).first_chunk().copied().unwrap_or_default()
 }
 
-/// Where attempts come from that have a count of their own.
+/// An origin of login attempts whose failures are counted separately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(in crate::token) struct Source([u8; SOURCE_LENGTH]);
 
 impl Source {
-    /// This caller's PINs of the form `name:password` with a name that nobody has, which were tried as the default user's
-    /// password.
+    /// Returns the source for this caller's `name:password` PINs with an unknown name, which are tried as the default
+    /// user's password.
     pub fn of_unknown_names() -> Source {
         Source(Source::of_caller().map_or([0; SOURCE_LENGTH], |caller| caller.0.map(|byte| !byte)))
     }
@@ -77,7 +78,7 @@ impl LocalFailures {
         change.set_local(&row_name(user), &[])
     }
 
-    /// The failures of one source, or `max_failures` if all sources together have used up their guesses.
+    /// Returns the failure count of one source, or `max_failures` if all sources combined have reached their limit.
     pub fn count(&self, source: Source, max_failures: u32) -> u32 {
         if self.0.len() >= (MAX_CALLERS * max_failures) as usize {
             return max_failures;
@@ -86,7 +87,7 @@ impl LocalFailures {
     }
 }
 
-/// A user's record, and the count that an attempt to log in as this user adds to.
+/// A user record together with the failure count that applies to a login attempt.
 pub(super) struct FailureCounter {
     pub user: User,
     /// `None`: the attempt counts in the user's record.
@@ -117,7 +118,7 @@ impl FailureCounter {
         self.local.as_ref().map_or(0, |(source, all)| all.count(*source, self.max_failures))
     }
 
-    /// Whether further attempts are refused, because the user is locked or the source is shut out.
+    /// Returns whether further attempts are rejected, because the user is locked or the source is blocked.
     pub fn is_exhausted(&self) -> bool {
         self.count() >= self.max_failures
     }
@@ -148,7 +149,7 @@ impl FailureCounter {
         true
     }
 
-    /// Resets the count after a right password.
+    /// Resets the count after a correct password.
     pub fn reset(&mut self) {
         self.user.clear_failures();
         if let Some((source, all)) = &mut self.local {

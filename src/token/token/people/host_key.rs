@@ -1,4 +1,5 @@
-//! Renews a single host's key, so that an earlier copy of the token's file can no longer pose as the host.
+//! Host key renewal for a standalone token, so that an earlier copy of the token file can no longer impersonate the
+//! host.
 
 use crate::audit::{Event, Note};
 use crate::store::Kind;
@@ -12,8 +13,9 @@ use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
 
 impl Token {
-    /// An officer gives this host a new identity. Clients stay enrolled, but get new ticket secrets, because a copy has
-    /// the old ones. Invitations end, because they name the old key. `ActionProhibited` for a member of a cluster.
+    /// Generates a new identity for this host. Requires an officer. Clients stay enrolled but get new ticket secrets,
+    /// because a copy of the file has the old ones. Invitations are cancelled, because they are bound to the old key.
+    /// Fails with `ActionProhibited` on a cluster member.
     pub fn renew_host_key(&self, access: Access<'_>) -> Result<()> {
         may_manage(access, Operation::ManageMembers)?;
         let officer = access.login.ok_or(Error::UserNotLoggedIn)?;

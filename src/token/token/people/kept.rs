@@ -1,11 +1,11 @@
-//! Logins that a program has back after its service ended, without the PIN.
+//! Resumable logins, which let a local client restore its login after a service restart without the PIN.
 //!
-//! The program gets a secret, and the user's keys lie encrypted under it in a file beside the token. Neither is worth anything
-//! alone. The file is of no use after a restart of the machine, which ends every program. The secret is only in memory, so it
-//! is gone then. The file is not at the program, so that an officer can end the login by removing it.
+//! The client receives a secret, and the user's keys are stored encrypted under it in a file next to the token. Neither
+//! is useful without the other. The secret exists only in memory, so a reboot makes the file useless. The file stays
+//! with the service so that an officer can end the login by removing it.
 //!
-//! A service removes the file when its program logs out or ends. After the service itself ended, nobody knows whether other
-//! processes have the secret, such as a web server's next workers. Such a file stays until the machine is restarted.
+//! The service removes the file when the client logs out or exits. After a service restart it is unknown whether other
+//! processes, such as a web server's later workers, have the secret, so such a file stays until the next reboot.
 
 use super::login_audit::Proof;
 use crate::store::{ReadRecords, Store};
@@ -24,23 +24,23 @@ use strongroom_base::error::{Error, Result};
 use strongroom_crypto::{Hash, Secret, derive};
 use strongroom_model::Id;
 
-/// A file begins with a plaintext header: the machine's boot id, the user's id, the time of the login (seconds since the boot)
-/// and the user's logout counter, both big-endian u64. Files of 02bb76b have no counter. The user's keys follow, encrypted as
-/// in their record, with this length.
+/// The length of the user's keys at the end of a login file, encrypted as in the user record. They follow a plaintext
+/// header: the boot id, the user id, then the login time (seconds since boot) and the user's logout counter, both u64
+/// big-endian. Files written by build 02bb76b have no counter.
 const KEYS_LENGTH: usize = 12 + 64 + 16;
 
-/// Names the time until the machine is restarted.
+/// Returns the kernel's boot id, which changes at every reboot.
 pub fn boot_id() -> io::Result<[u8; 16]> {
     let text = std::fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
     Id::named(text.trim().as_bytes()).map(|id| id.0).ok_or_else(|| ErrorKind::InvalidData.into())
 }
 
-/// The user whom a file is for. `None` if it is of no use any more.
+/// Returns the user that a login file belongs to, or `None` if the file is truncated or from an earlier boot.
 fn user(file: &[u8], boot: &[u8]) -> Option<Id> {
     Some(Id(*file.strip_prefix(boot)?.first_chunk()?))
 }
 
-/// What the user's keys are encrypted under. It only opens them together with this head, at this token.
+/// Derives the key that encrypts the user's keys. It is bound to the file's header and to this token.
 fn key(secret: &[u8], store: &Store, head: &[u8]) -> Secret {
     derive::hkdf_sha256(&store.token_id().0, secret, &[b"strongroom kept login", head].concat(), 32)
 }
@@ -54,8 +54,8 @@ impl Token {
         self.folder_of_logins().join(strongroom_base::format::hex(&Hash::Sha256.digest(secret)[..16]))
     }
 
-    /// Keeps a login for a program beyond the end of this process. Returns the secret that brings it back, and the file that can
-    /// be removed when nobody needs it any more.
+    /// Saves a login so that the client can resume it after this process exits. Returns the secret for resuming it, and
+    /// the path of the file to remove when it is no longer needed.
     pub fn keep_login(&self, login: &Login) -> Result<(Secret, PathBuf)> {
         if login.ended() {
             return Err(Error::UserNotLoggedIn);
@@ -88,14 +88,14 @@ impl Token {
         written().map_err(failed)?;
         let file = self.file_of_login(&secret);
         if login.ended() {
-            // Whoever ended it may have looked for files before this one was there.
+            // The logout may have scanned the directory before this file existed.
             let _ = std::fs::remove_file(file);
             return Err(Error::UserNotLoggedIn);
         }
         Ok((secret, file))
     }
 
-    /// Forgets the logins that were kept and are of no use any more, and those of this user.
+    /// Removes stale login files, and all those of the user `ended`.
     pub fn tidy_kept(&self, ended: Option<Id>) {
         let Ok(boot) = boot_id() else { return };
         for file in std::fs::read_dir(self.folder_of_logins()).into_iter().flatten().flatten() {
@@ -106,13 +106,13 @@ impl Token {
         }
     }
 
-    /// Logs a user in again by the secret of a login that was kept, if that login would go on. `UserNotLoggedIn` if it would
-    /// not: the user is gone, was locked or logged out, has new keys, or they logged in longer ago than `most`.
+    /// Resumes a saved login from its secret. Fails with `UserNotLoggedIn` if the login is no longer valid: the user
+    /// was deleted, locked or logged out, has new keys, or logged in more than `max_age` ago.
     pub fn log_in_again(&self, secret: &[u8], most: Option<Duration>) -> Result<Arc<Login>> {
         let store = self.store()?;
         let file = std::fs::read(self.file_of_login(secret)).map_err(|error| match error.kind() {
             ErrorKind::NotFound => Error::UserNotLoggedIn,
-            // Such as too many open files, when all programs come back at once.
+            // For example too many open files, when all clients reconnect at once.
             _ => Error::FunctionFailed.because(error),
         })?;
         let (head, keys) = file.split_last_chunk::<KEYS_LENGTH>().ok_or(Error::UserNotLoggedIn)?;
@@ -139,7 +139,8 @@ impl Token {
         self.may_log_in_as(&user.name)?;
         let logouts = match logouts {
             Some(logouts) => logouts,
-            // 02bb76b kept the login, and the service was updated since. Any lock that has a time is later.
+            // Build 02bb76b saved this login, and the service was upgraded since. Any lock with a timestamp happened
+            // after that.
             None if user.last_lock.unwrap_or_default() == 0 => client::logouts_of(store, id)?,
             None => return Err(Error::UserNotLoggedIn),
         };

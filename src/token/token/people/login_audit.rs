@@ -1,6 +1,7 @@
-//! Which logins and refused logins get an entry in the audit log.
+//! Rate-limited auditing of successful and rejected logins.
 //!
-//! The log must show which machine logged in as whom, and a caller without a PIN must not be able to fill the disk with it.
+//! The audit log must show which machine logged in as which user, but an unauthenticated caller must not be able to
+//! fill the disk with entries.
 
 use crate::audit::{Entry, Event, Note, Person, Process, Tip};
 use crate::store::{Store, briefly};
@@ -15,29 +16,29 @@ use std::time::SystemTime;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 
-/// After this many seconds, an event that is still being repeated gets an entry again.
+/// The interval in seconds after which a repeating event is logged again.
 const REPEAT_INTERVAL: u64 = 3600;
 
-/// How many equal refusals get an entry each. After them only the 10th, the 100th and so on do.
+/// How many identical rejections are each logged. After that only the 10th, the 100th and so on are.
 const FIRST_REFUSALS: u64 = 3;
 
-/// How many kinds of refusal are told apart. Further ones share one count.
+/// The maximum number of distinct rejections tracked. Any further ones share one counter.
 const MAX_KINDS: usize = 1024;
 
-/// How many of the log's last entries a program compares with a refusal.
+/// How many of the latest audit entries are searched for a duplicate of a rejection, outside a service.
 const LAST_ENTRIES: u64 = 32;
 
-/// How a login was proved.
+/// How a login was authenticated.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum Proof {
     Password,
     /// The ticket of an enrolled client (`tickets.rs`).
     Ticket,
-    /// The secret of a program at the socket (`kept.rs`).
+    /// The resumable-login secret of a client on the Unix socket (`resumable_logins.rs`).
     KeptLogin,
 }
 
-/// What makes a login at a service differ from an earlier one.
+/// The key by which logins at a service are deduplicated.
 #[derive(PartialEq, Eq, Hash)]
 struct LoginKind {
     user: Id,
@@ -52,12 +53,12 @@ struct LoginKind {
 #[derive(Default)]
 struct Repetitions {
     total: u64,
-    /// How many had no entry since the last one that had.
+    /// The number of events suppressed since the last audit entry.
     suppressed: u64,
     last_entry: u64,
 }
 
-/// What this process has recorded lately. Times are those of [`now`].
+/// The events that this process has recently audited. Timestamps come from [`now`].
 #[derive(Default)]
 pub struct RecentEntries {
     logins: HashMap<LoginKind, u64>,
@@ -65,7 +66,7 @@ pub struct RecentEntries {
 }
 
 impl RecentEntries {
-    /// Counts an event. If it gets an entry, returns the number of those before it that got none.
+    /// Counts an event. If it should be logged, returns the number of events suppressed since the previous entry.
     fn admit(&mut self, caller: Option<Source>, subject: String, now: u64) -> Option<u64> {
         let mut kind = Some((caller, subject));
         if self.refusals.len() >= MAX_KINDS && !self.refusals.contains_key(&kind) {
@@ -88,7 +89,7 @@ pub(super) fn refusal(user: Person, why: Error) -> Note {
     Note::of(Event::LoginFailed).user(user).detail("answer", why)
 }
 
-/// Whether one of the log's last entries is recent and says the same, of the same program.
+/// Returns whether the end of the audit log has a recent, identical entry from the same program.
 fn is_in_log(store: &Store, note: &Note) -> Result<bool> {
     let content = |entry: Entry| {
         (entry.event, entry.user, entry.objects, entry.details, entry.process.program, entry.process.account)
@@ -101,14 +102,14 @@ fn is_in_log(store: &Store, note: &Note) -> Result<bool> {
         age.is_some_and(|age| age.as_secs() < REPEAT_INTERVAL)
     };
     let entries = lines.iter().rev().filter_map(|(_, line)| Entry::parse(line.as_deref()?));
-    // After an unlock or a new password, refusals are news again.
+    // After an unlock or a password change, rejections are logged again.
     let resets = [Event::Unlocked, Event::PasswordReset, Event::PasswordChanged].map(Event::name);
     let mut entries = entries.take_while(|entry| is_recent(entry) && !resets.contains(&&*entry.event));
     Ok(entries.any(|entry| content(entry) == new))
 }
 
 impl Token {
-    /// Writes an entry in a transaction of its own. Returns false if the file cannot be written now.
+    /// Writes an audit entry in a separate transaction. Returns false if the file is temporarily not writable.
     fn enter(&self, store: &Store, note: Note) -> Result<bool> {
         if store.read_only() {
             return Ok(false);
@@ -119,9 +120,9 @@ impl Token {
         }
     }
 
-    /// Records a login. In a program, the user's first one (`is_first`) gets an entry. At a service, the first one from each
-    /// client or account does, and then one an hour. The others are counted, and written with the next change; so is one whose
-    /// entry cannot be written within a second.
+    /// Audits a login. In-process, only the user's first login (`is_first`) gets an entry. At a service, the first from
+    /// each client or account does, and then one per hour. The others are counted and written with the next change, as
+    /// is a login whose entry cannot be written within a second.
     pub(super) fn record_login(
         &self,
         store: &Store,
@@ -152,7 +153,7 @@ impl Token {
         Ok(())
     }
 
-    /// `None` outside a service.
+    /// Returns the deduplication key of a login, or `None` outside a service.
     fn login_kind(&self, store: &Store, user: &User, proof: Proof) -> Result<Option<LoginKind>> {
         let Some(caller) = Source::of_caller() else { return Ok(None) };
         let address = Process::client().filter(|one| one.client.is_some()).map(|one| one.program);
@@ -160,29 +161,30 @@ impl Token {
         Ok(Some(LoginKind { user: user.header.id, generation, caller, address, proof }))
     }
 
-    /// Limits the entries for something that a caller without a PIN can repeat at will. Returns the note if it gets an entry,
-    /// with `more` for those before it that got none. `subject` says which of one caller's events are equal.
+    /// Rate-limits the audit entries of an event that an unauthenticated caller can repeat at will. Returns the note if
+    /// it should be logged, with the number of suppressed events as the detail `more`. A caller's events with the same
+    /// `subject` count as identical.
     pub(in crate::token) fn throttled(&self, subject: String, note: Note) -> Result<Option<Note>> {
         let caller = Source::of_caller();
         let admitted = self.verifiers.write().recent.admit(caller, subject, now());
         Ok(match admitted {
             None => None,
-            // Each worker of a forking server counts by itself.
+            // The workers of a forking server count separately, so check the log for a duplicate.
             Some(0) if caller.is_none() && is_in_log(&*self.store()?, &note)? => None,
             Some(0) => Some(note),
             Some(suppressed) => Some(note.detail("more", suppressed)),
         })
     }
 
-    /// Records an attempt that does not count as a wrong password, and fails with `why`.
+    /// Audits a rejected attempt that does not count as a wrong password, and fails with `error`.
     pub(super) fn refuse<T>(&self, store: &Store, user: &User, why: Error) -> Result<T> {
-        // After an unlock or a new password, refusals are news again.
+        // After an unlock or a password change, rejections are logged again.
         let subject = format!("{} {} {why}", user.header.id, user.header.strictness());
         self.record_refusal(store, subject, refusal(user.person(), why).detail("counted", false))?;
         Err(why)
     }
 
-    /// Records an attempt with a name that nobody has, and fails with `why`.
+    /// Audits an attempt with an unknown user name, and fails with `error`.
     pub(super) fn refuse_name<T>(&self, store: &Store, name: &str, why: Error) -> Result<T> {
         let typed = Person { name: name.to_owned(), ..Person::default() };
         self.record_refusal(store, "unknown name".into(), refusal(typed, why))?;

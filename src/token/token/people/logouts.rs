@@ -1,7 +1,8 @@
-//! Ending all logins of a user, in every process and on every host.
+//! Global logout: ends all logins of a user, in every process and on every host.
 //!
-//! Whatever ends logins raises the user's logout counter (`records/client.rs`), and every login remembers the value that it
-//! began with. So a program that was idle during a lock is logged out, too, and no restore revives a login.
+//! Every operation that ends logins increments the user's logout counter (`records/client.rs`), and each login stores
+//! the value that it started with. So a program that was idle while the user was locked is logged out too, and a
+//! restore cannot revive a login.
 
 use crate::audit::{Event, Note};
 use crate::store::{ReadRecords, Store};
@@ -19,7 +20,7 @@ impl Token {
     pub fn log_out_everywhere(&self, user: Id) -> Result<()> {
         self.tidy_kept(Some(user));
         let store = self.store()?;
-        // A host that is cut off does it, too.
+        // This must also work on a partitioned host, so it does not wait for a quorum.
         self.write(&store, Durable::OnDisk, |change| {
             let Some(user) = change.user(user)? else { return Ok(()) };
             client::count_logout(change, user.header.id)?;
@@ -28,7 +29,7 @@ impl Token {
         self.look(&store)
     }
 
-    /// A user's logout counter, from memory if the file is still at the `version` in which it was last read.
+    /// Returns a user's logout counter, from the cache if it was last read at this file `version`.
     pub(super) fn logouts_of(&self, store: &Store, version: i64, user: Id) -> Result<u64> {
         if let Some((_, count)) = self.verifiers.read().logouts.get(&user).filter(|(at, _)| *at == version) {
             return Ok(*count);
@@ -38,7 +39,7 @@ impl Token {
         Ok(count)
     }
 
-    /// Ends the logins of this process to the former token, after the token was initialised anew.
+    /// Ends this process's logins to the previous token, after the token was reinitialised.
     pub(in crate::token) fn end_others_logins(&self, store: &Store) {
         let given = self.verifiers.read().given();
         given.iter().filter(|login| login.token != store.token_id()).for_each(|login| login.end());
@@ -48,7 +49,7 @@ impl Token {
     pub(in crate::token) fn end_logins(&self, store: &Store, changed: impl Fn(Id) -> bool) -> Result<()> {
         let mut given = self.verifiers.read().given();
         given.retain(|login| !login.ended() && changed(login.user));
-        // A hundred threads that log in at once have a hundred logins of one user.
+        // Load each user only once: many threads may each hold a login of the same user.
         let users: BTreeSet<Id> = given.iter().map(|login| login.user).collect();
         for id in users {
             let (user, logouts) = (store.user(id)?, client::logouts_of(store, id)?);

@@ -1,5 +1,5 @@
-//! Users and officers: their passwords, how officers make and delete them, and the new keys that come with a password
-//! of the user's own.
+//! Accounts and authentication: passwords and logins of users and officers, user management, client enrolment, and key
+//! renewal when a user replaces a temporary password.
 
 mod clients;
 mod deletion;

@@ -1,12 +1,12 @@
-//! A user's first password of their own, and the new keys that come with it: nobody else ever had them.
+//! Renewal of a user's keys when they replace a temporary password.
 //!
-//! Whoever gave a user a password can, with the file and the seal key, have kept everything that follows from it: the
-//! user keys, and every data key that these open. So the first password that the user chooses brings new user keys, in
-//! the same transaction. The user's own objects get new data keys. The data keys of what others share with the user are
-//! encrypted for the new keys, and marked: the owner's next change of such an object gives it a new data key, too.
+//! Someone who set a user's password, and has the token file and the seal key, may have copied the user keys and every
+//! data key that those unwrap. So the first password that the user chooses generates new user keys, in the same
+//! transaction. The user's own objects get new data keys. Data keys of objects shared with the user are rewrapped for
+//! the new keys and flagged, so that the owner's next change to such an object replaces its data key too.
 //!
-//! With reset policy `keeps`, a user does not have the reset key. They encrypt their new keys for its public half,
-//! which is in the token's own record.
+//! With reset policy `keeps`, users do not have the reset key. They escrow their new keys under its public key, which
+//! is in the token record.
 
 use crate::audit::Note;
 use crate::store::{BodyKey, Change, Header, Kind, ReadRecords};
@@ -26,7 +26,8 @@ use strongroom_model::config::ResetPolicy;
 use strongroom_model::object::Object;
 use strongroom_model::token::Role;
 
-/// Whether another person gave the user's password. For an officer with policy `quorum`, their part in resets says so.
+/// Returns whether the user's password is temporary, that is, set by someone else. For an officer under policy
+/// `quorum`, this follows from the shareholder status.
 pub fn is_given(policy: ResetPolicy, user: &User) -> bool {
     match (policy, user.role) {
         (ResetPolicy::Quorum { .. }, Role::Officer) => user.part == Part::Given,
@@ -34,9 +35,11 @@ pub fn is_given(policy: ResetPolicy, user: &User) -> bool {
     }
 }
 
-/// What a password of the user's own brings with it. If another person gave the last one, or if the user's logins are to
-/// end: new keys, and the way back to them that the reset policy wants. Where that way cannot be provided, the keys stay
-/// and the password counts as given. `ActionProhibited` if the logins were to end then.
+/// Updates a user's keys for a password that the user chose. If the previous password was temporary, or `end_logins` is
+/// set, generates and returns new keys, and escrows them as the reset policy requires.
+///
+/// If escrow is not possible, the keys are unchanged and the password still counts as temporary; with `end_logins` this
+/// fails with `ActionProhibited`.
 pub fn own_password(
     change: &mut Change<'_>,
     policy: ResetPolicy,
@@ -49,14 +52,14 @@ pub fn own_password(
     let keys = if renews { UserKeys::random()? } else { login.keys.clone() };
     let provided = match (policy, user.role) {
         (ResetPolicy::Keeps, _) if renews => keep(change, user, login, &keys)?,
-        // The user came back from a backup whose reset key nobody has any more.
+        // The user was restored from a backup whose reset key no longer exists.
         (ResetPolicy::Keeps, Role::User) if user.keys_for_reset.is_empty() => {
             succeeds(|| reset_key::keep_by_public_half(change, user, &keys))
         }
         (ResetPolicy::Quorum { threshold }, Role::User) => {
             match approvals::deal(change, user, &keys, threshold) {
                 Ok(()) => true,
-                // Too few officers with shares are no reason to refuse a new password.
+                // A shortage of shareholding officers must not block a password change.
                 Err(Error::ActionProhibited) if !end_logins => false,
                 Err(error) => return Err(error),
             }
@@ -86,7 +89,7 @@ pub fn own_password(
     Ok(Some(keys))
 }
 
-/// Provides for resets with policy `keeps`. Answers false when an officer's reset key does not open.
+/// Escrows the new keys under reset policy `keeps`. Returns false if an officer's reset key cannot be decrypted.
 fn keep(change: &mut Change<'_>, user: &mut User, login: &Login, keys: &UserKeys) -> Result<bool> {
     if user.role == Role::Officer {
         let Some(secret) = login.take_reset_key(user) else {
@@ -100,7 +103,7 @@ fn keep(change: &mut Change<'_>, user: &mut User, login: &Login, keys: &UserKeys
     Ok(true)
 }
 
-/// How many objects were moved to new keys.
+/// The numbers of objects re-encrypted for a user's new keys.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Moved {
     pub own: usize,
@@ -108,15 +111,15 @@ pub struct Moved {
 }
 
 impl Moved {
-    /// Adds to an entry of the audit log that the user got new keys.
+    /// Adds the key renewal and these counts to an audit entry.
     pub fn noted_in(&self, note: Note) -> Note {
         note.detail("keys", "renewed").detail("objects", self.own).detail("shares", self.shared)
     }
 }
 
-/// Moves everything that a user's old keys open to the new ones; the user's record has these already. `DeviceError`
-/// when something is damaged: then nothing is changed, because nobody could open it later. With `may_wait`, objects
-/// that are encrypted for keys this host does not know wait for these keys.
+/// Re-encrypts everything that a user's old keys protect for the new keys, which must already be in the user record.
+/// Fails with `DeviceError` if an object is corrupt; nothing is changed then, because nobody could decrypt it later.
+/// With `skip_unreadable`, objects encrypted for keys that this host does not have yet are skipped.
 pub fn move_objects(change: &mut Change<'_>, old: &Login, new: &Arc<Login>, may_wait: bool) -> Result<Moved> {
     let mut moved = Moved::default();
     for id in change.held_by(old.user)? {
@@ -128,7 +131,7 @@ pub fn move_objects(change: &mut Change<'_>, old: &Login, new: &Arc<Login>, may_
     Ok(moved)
 }
 
-/// Moves one object from the keys of `old` to those of `new`.
+/// Re-encrypts one object from the keys of `old` to those of `new`.
 pub fn move_object(
     change: &mut Change<'_>,
     old: &Login,
@@ -149,7 +152,7 @@ pub fn move_object(
         moved.own += 1;
     } else {
         change.remove_key(id, me)?;
-        // Others shared it, and that stays visible.
+        // The object is shared by another user, and must remain recognisable as such.
         change.put_key(id, me, &give_data_key(&new.keys.public, id, me, &data_key)?)?;
         let terms = [lost_term(), moved_term(me, &new.keys.public)];
         change.add_terms(id, record.header.owner, &terms)?;

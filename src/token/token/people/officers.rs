@@ -1,4 +1,5 @@
-//! What officers do: make the token and its users, set passwords, rename users, end locks.
+//! Officer operations: initialising the token, and creating, renaming, locking and unlocking users and resetting their
+//! passwords.
 
 use crate::audit::{Event, Note};
 use crate::store::{BodyKey, Change, Header, Kind, ReadRecords, Store};
@@ -42,7 +43,7 @@ fn name_is_taken(name: &str) -> Error {
     Error::ArgumentsBad.because(format_args!("there is a user {name} already"))
 }
 
-/// A password that an officer sets, already stretched.
+/// A password set by an officer, after key derivation.
 struct NewPassword {
     stretch: Stretch,
     kek: Secret,
@@ -51,14 +52,14 @@ struct NewPassword {
     reset: Option<ResetKey>,
 }
 
-/// A user who is there already and gets another password.
+/// Options for resetting the password of an existing user.
 #[derive(Clone, Copy)]
 struct Present {
     end_logins: bool,
 }
 
 impl NewPassword {
-    /// Sets the password in a user's record, with these keys, and provides for the next reset.
+    /// Stores the password and these keys in a user record, and escrows the keys as the reset policy requires.
     fn set(&self, change: &mut Change<'_>, user: &mut User, keys: &UserKeys) -> Result<()> {
         user.set_password(self.stretch, &self.kek, keys)?;
         user.given = true;
@@ -76,8 +77,8 @@ impl NewPassword {
         }
     }
 
-    /// Sets the password, and gives the user new keys in place of those of `former`: that ends their logins. What the old
-    /// keys opened is encrypted for the new ones. Answers the entry for the audit log.
+    /// Sets the password and replaces the keys of `former` with new ones, which ends the user's logins. Re-encrypts the
+    /// user's objects for the new keys. Returns the audit entry.
     fn renew(&self, change: &mut Change<'_>, mut user: User, former: &Login) -> Result<Note> {
         let keys = UserKeys::random()?;
         let in_cluster = change.member_id().is_some();
@@ -96,7 +97,8 @@ impl NewPassword {
         Ok(new_keys::move_objects(change, former, &next, may_wait)?.noted_in(note))
     }
 
-    /// The user with this name, if any. An officer loses their shares when another officer sets their password.
+    /// Returns the user with this name, if any. An officer whose password is reset by another officer loses their
+    /// shares.
     fn target(&self, change: &mut Change<'_>, name: &str) -> Result<Option<User>> {
         let user = change.user_named(name)?;
         let (Some(officer), ResetPolicy::Quorum { threshold }) =
@@ -108,8 +110,9 @@ impl NewPassword {
         change.user(officer.header.id)
     }
 
-    /// The keys that an existing user goes on with, and the ids of objects that are destroyed. The user's own keys stay
-    /// if the reset policy keeps them. Otherwise the user gets new ones, and what the old ones opened is destroyed.
+    /// Returns an existing user's keys after the reset, and the ids of destroyed objects. The keys are recovered if the
+    /// reset policy escrows them. Otherwise new keys are generated, and the objects protected by the old ones are
+    /// destroyed.
     fn keys_of(&self, change: &mut Change<'_>, officer: &Login, user: &User) -> Result<(UserKeys, Vec<Id>)> {
         let keys = match (self.policy, user.role, &self.reset) {
             (ResetPolicy::Keeps, Role::User, _) if user.keys_for_reset.is_empty() => Err(approvals::refused(
@@ -121,7 +124,7 @@ impl NewPassword {
             (ResetPolicy::Quorum { threshold }, Role::User, _) => {
                 approvals::collect(officer, user, threshold)
             }
-            // An officer owns nothing worth keeping.
+            // Officers own no objects that need preserving.
             (_, Role::Officer | Role::Appliance, _) | (ResetPolicy::Destroys, ..) => {
                 return Ok((UserKeys::random()?, take_all(change, user.header.id)?));
             }
@@ -141,9 +144,9 @@ impl Token {
         self.initialize_with(pin, label, self.config.reset_policy)
     }
 
-    /// Makes a new token with the officer `default_officer` and a reset policy. A present token needs that officer's
-    /// PIN (`PinIncorrect`, `PinLocked`) and loses everything. The new audit log begins with the last number and hash
-    /// of the old one.
+    /// Initialises the token with the officer `default_officer` and a reset policy. An existing token requires that
+    /// officer's PIN (`PinIncorrect`, `PinLocked`) and is erased. The new audit log starts with the last sequence
+    /// number and hash of the old one.
     pub fn initialize_with(&self, pin: &[u8], label: &str, policy: ResetPolicy) -> Result<()> {
         let mut made = Note::of(Event::TokenInitialized);
         if Store::exists(&self.config) {
@@ -178,7 +181,7 @@ impl Token {
             let mut officer = User::new(&self.config.default_officer, Role::Officer, token, stretch)?;
             let kek = stretch.kek(pin, &change.pepper())?;
             NewPassword { stretch, kek, policy, reset }.set(change, &mut officer, &keys)?;
-            // The first officer chose this password, so it does not count as given.
+            // The first officer chose this password, so it is not temporary.
             (officer.part, officer.given) = (Part::Holds, false);
             officer.save(change)?;
             let host = host::make(change)?;
@@ -189,13 +192,14 @@ impl Token {
         Ok(())
     }
 
-    /// The officer behind an access. Errors of the policy, and `SessionReadOnly`.
+    /// Checks that the caller may perform an officer operation, and returns the login. Fails with the policy's errors,
+    /// or `SessionReadOnly`.
     pub(in crate::token) fn officer<'a>(access: Access<'a>, operation: Operation) -> Result<&'a Arc<Login>> {
         policy::may_manage(access, operation)?;
         access.login.ok_or(Error::UserNotLoggedIn)
     }
 
-    /// Gives the token another label; needs an officer. Programs that look for the token by its label have to be told.
+    /// Changes the token's label. Requires an officer. Programs that find the token by its label must be reconfigured.
     pub fn rename(&self, access: Access<'_>, label: &str) -> Result<()> {
         let officer = Self::officer(access, Operation::ManageUsers)?;
         let store = self.store()?;
@@ -207,8 +211,8 @@ impl Token {
         })
     }
 
-    /// C_InitPIN: makes the slot's default user, or resets that user's password and lock. `user:password` resets the
-    /// user with that name.
+    /// C_InitPIN: creates the slot's default user, or resets that user's password and lock. A PIN of the form
+    /// `user:password` resets the named user.
     pub fn init_pin(&self, access: Access<'_>, pin: &[u8]) -> Result<()> {
         let officer = Self::officer(access, Operation::ManageUsers)?;
         let store = self.store()?;
@@ -222,22 +226,22 @@ impl Token {
         self.set_user(&store, officer, &name, Role::User, present, password).map(drop)
     }
 
-    /// An officer makes a new user. `ArgumentsBad` for a name that is taken or not allowed: names have 1 to 64 letters,
-    /// digits, `.`, `_`, `-`, `@`.
+    /// Creates a user. Requires an officer. Fails with `ArgumentsBad` if the name is taken or invalid: names have 1 to
+    /// 64 letters, digits, `.`, `_`, `-` or `@`.
     pub fn create_user(&self, access: Access<'_>, name: &str, role: Role, password: &[u8]) -> Result<Id> {
         let officer = Self::officer(access, Operation::ManageUsers)?;
         self.set_user(&*self.store()?, officer, name, role, None, password)
     }
 
-    /// An officer gives a user a new password, which also ends a lock. The reset policy decides what becomes of the
-    /// user's private objects. With `quorum`, only the officer who asked for the reset can finish it
-    /// (`ActionProhibited` before enough others approved).
+    /// Resets a user's password, which also unlocks the user. The reset policy decides what happens to the user's
+    /// private objects. With `quorum`, only the officer who requested the reset can complete it (`ActionProhibited`
+    /// until enough others have approved).
     pub fn reset_password(&self, access: Access<'_>, name: &str, password: &[u8]) -> Result<()> {
         self.give_password(access, name, password, false).map(drop)
     }
 
-    /// As `reset_password`, and with `end_logins` the user is logged out everywhere. Answers whether they are: an officer
-    /// always is, a user whom an officer had locked, and with policy `destroys` everybody.
+    /// Like `reset_password`; with `end_logins` the user is also logged out everywhere. Returns whether the user's
+    /// logins ended. They always end for an officer, for a user locked by an officer, and under policy `destroys`.
     pub fn give_password(
         &self,
         access: Access<'_>,
@@ -253,7 +257,7 @@ impl Token {
         Ok(before.is_barred() || store.user(id)?.is_none_or(|user| user.public != before.public))
     }
 
-    /// Makes a user, or gives a present one a new password.
+    /// Creates a user, or resets an existing user's password.
     fn set_user(
         &self,
         store: &Store,
@@ -293,7 +297,8 @@ impl Token {
                 }
             };
             let keeps = present.is_some() && keys.public == user.public;
-            // Other keys wait for the user's, and nothing proves that the present ones are.
+            // Unlinked keys will be linked to the current keys, but nothing proves that these really belong to the
+            // user.
             let in_doubt = !user.earlier_keys.unlinked.is_empty() && !user.is_proved_by(new.reset.as_slice());
             if keeps && (in_doubt || present.is_some_and(|present| present.end_logins)) {
                 let former = Login::new(change.token_id(), user.clone(), keys);
@@ -303,7 +308,7 @@ impl Token {
             }
             if present.is_some() && !keeps {
                 client::count_logout(change, user.header.id)?;
-                // The new keys do not open what was encrypted for the old ones.
+                // The new keys cannot decrypt what was encrypted for the old ones.
                 user.former_reset_keys.clear();
                 user.reset_key.clear();
                 if change.member_id().is_some() {
@@ -337,8 +342,8 @@ impl Token {
         })
     }
 
-    /// Locks a user until an officer ends that, and ends their logins in all programs and on all hosts. Password and keys
-    /// stay. Officers cannot lock themselves (`ActionProhibited`), so one officer always stays.
+    /// Locks a user until an officer unlocks them, and ends their logins in all programs and on all hosts. The password
+    /// and keys are unchanged. Officers cannot lock themselves (`ActionProhibited`), so one always remains unlocked.
     pub fn lock_user(&self, access: Access<'_>, name: &str) -> Result<()> {
         let officer = Self::officer(access, Operation::ManageUsers)?;
         let store = self.store()?;
@@ -355,12 +360,13 @@ impl Token {
             Ok(user.header.id)
         })?;
         self.tidy_kept(Some(id));
-        // The user is locked, whatever this returns: the next look at the file sees it, too.
+        // The lock is committed even if this refresh fails; the next poll of the file picks it up.
         let _ = self.look(&store);
         Ok(())
     }
 
-    /// Ends a user's lock; the password stays. This costs no keys under any reset policy, unlike a new password.
+    /// Unlocks a user without changing the password. Unlike a password reset, this never loses keys under any reset
+    /// policy.
     pub fn unlock(&self, access: Access<'_>, name: &str) -> Result<()> {
         let officer = Self::officer(access, Operation::ManageUsers)?;
         self.write(&*self.store()?, Durable::AsConfigured, |change| {

@@ -1,4 +1,5 @@
-//! Checking a password: PIN forms, counting wrong ones, locking. `docs/passwords.md` has the rules for people.
+//! Password verification: PIN formats, counting of failed logins, and lockout. `docs/passwords.md` describes the rules
+//! for users.
 
 use crate::audit::{Event, Note, Person};
 use crate::store::{Change, ReadRecords, Store, expecting_full_disk, sync_lock};
@@ -15,26 +16,26 @@ use strongroom_crypto::Secret;
 use strongroom_model::Id;
 use strongroom_model::token::Role;
 
-/// A password that was stretched, and what it opens.
+/// A password attempt: the derived KEK, and the unlinked keys that the password decrypts.
 pub(super) struct Tried {
     pub kek: Secret,
-    /// Unlinked keys from a host that was cut off, which came with this password.
+    /// Unlinked keys from a partitioned host that are protected by this password.
     unlinked: Vec<UserKeys>,
-    /// The password is right, and the first right one of this user in this process.
+    /// Whether this is the user's first correct password in this process.
     first: bool,
-    /// It was not stretched, so no time has passed.
+    /// Whether the KEK came from the cache, so that no time was spent in the KDF.
     recalled: bool,
 }
 
-/// What a transaction finds out about a password.
+/// The result of checking a password inside a transaction.
 enum Verdict {
     Right(UserKeys),
     Wrong,
-    /// Wrong, and counted before.
+    /// Wrong, and already counted.
     Repeated,
-    /// Not the user's present password, but the one that unlinked keys came with: no guess, so it does not count.
+    /// A former password that protects unlinked keys. It is not a guess, so it is not counted.
     Former,
-    /// The record has another password by now, or is locked.
+    /// The password was changed or the user was locked in the meantime.
     Changed,
 }
 
@@ -56,8 +57,8 @@ impl Token {
         })
     }
 
-    /// As [`Token::named_in`], for a PIN that is to prove who somebody is. A user as whom this application may not log in
-    /// is like one who does not exist, so that a client does not learn which of the two it is.
+    /// Like [`Token::split_pin`], for authentication. A user that this application may not log in as is treated as
+    /// nonexistent, so that a client cannot enumerate users.
     pub(super) fn admitted_in<'a>(&self, store: &Store, pin: &'a [u8]) -> Result<(Option<User>, &'a [u8])> {
         Ok(match self.named_in(store, pin)? {
             (Some(user), _) if !self.admits(&user.name) => (None, pin),
@@ -74,9 +75,9 @@ impl Token {
         Ok(login)
     }
 
-    /// Opens the keys that came with a password which a user had earlier, in a backup or on a host that was cut off, for
-    /// the keys of the login. `PinIncorrect` if there are none. `ActionProhibited` while another person gave the present
-    /// password: that person must not get these keys.
+    /// Decrypts the keys protected by a former password, from a backup or a partitioned host, and links them to the
+    /// logged-in user's keys. Fails with `PinIncorrect` if there are none. Fails with `ActionProhibited` while the
+    /// current password is temporary, because the person who set it must not obtain these keys.
     pub fn recall(&self, access: Access<'_>, former: &[u8]) -> Result<()> {
         let login = access.login.ok_or(Error::UserNotLoggedIn)?;
         let store = self.store()?;
@@ -100,8 +101,8 @@ impl Token {
         Ok(())
     }
 
-    /// Only checks the password. A right one is recorded as `event`; without one, the caller records it with what it
-    /// does next.
+    /// Verifies the password without running the post-login tasks. Success is audited as `event`; if that is `None`,
+    /// the caller audits it as part of its own operation.
     pub(in crate::token) fn authenticate(
         &self,
         role: Role,
@@ -111,7 +112,8 @@ impl Token {
     ) -> Result<Arc<Login>> {
         let (store, seen) = self.store_as_of()?;
         if let Some(name) = name.filter(|name| Id::named(name.as_bytes()).is_none()) {
-            // The result is the same whether or not there is such a user: a client learns that only of its own.
+            // The error is the same whether or not the user exists, so a client cannot enumerate users outside its
+            // allowlist.
             if let Err(why) = self.may_log_in_as(name) {
                 return match store.user_named(name)? {
                     Some(user) => self.refuse(&store, &user, why),
@@ -147,10 +149,10 @@ impl Token {
         self.let_in_as_of(store, login, None)
     }
 
-    /// `seen`: the version of the file in which the user's record was read.
+    /// Like `register_login`. `seen` is the file version at which the user record was read.
     fn let_in_as_of(&self, store: &Store, login: Arc<Login>, seen: Option<i64>) -> Result<Arc<Login>> {
         self.verifiers.write().give(&login);
-        // From here on, whoever notices such a change ends this login. Earlier changes are looked for now.
+        // From now on, any thread that notices such a change ends this login. Check for earlier changes here.
         if seen != Some(store.data_version()?) {
             self.end_logins(store, |changed| changed == login.user)?;
         }
@@ -174,14 +176,14 @@ impl Token {
         }
     }
 
-    /// The user's keys, if the password is right; `PinIncorrect`, `PinLocked`.
+    /// Verifies a password and returns the user's keys. Fails with `PinIncorrect` or `PinLocked`.
     ///
-    /// The password is stretched first. That takes long, holds no lock and writes nothing, so a process that is killed
-    /// or stopped then hinders nobody. A short transaction follows, which compares, counts and commits; the caller is
-    /// answered after the commit. So no number of processes gets more wrong passwords answered than `max_failures`.
+    /// The KDF runs first. It is slow, but holds no lock and writes nothing, so a process killed or stopped during it
+    /// blocks nobody. A short transaction then compares, counts and commits, and the result is returned only after the
+    /// commit. So even concurrent processes cannot test more than `max_failures` wrong passwords.
     ///
-    /// Whoever stops this process between comparison and commit may learn something that was not counted. They can also
-    /// read its memory, where the file's key is, and so guess without this library, at the price of Argon2id.
+    /// An attacker who stops this process between comparison and commit may learn an uncounted result. But that
+    /// attacker can also read the file key from its memory, and guess offline at the cost of Argon2id.
     pub(in crate::token) fn prove(
         &self,
         store: &Store,
@@ -257,12 +259,11 @@ impl Token {
         }
     }
 
-    /// Stretches a password, unless this process remembers the result.
+    /// Derives the KEK from a password, or takes it from this process's cache.
     pub(super) fn try_password(&self, store: &Store, user: &User, password: &[u8]) -> Result<Tried> {
         let opens = |kek: &Secret| UserKeys::opens(kek, &user.keys);
         let known = self.verifiers.read().recall(user, password);
-        // Two hosts may have given the same password independently. It is right then, but the key that follows from it
-        // differs.
+        // Two hosts may have set the same password independently. It is then correct, but derives a different KEK.
         if let Some(kek) = known.filter(opens) {
             return Ok(Tried { kek, unlinked: Vec::new(), first: false, recalled: true });
         }
@@ -279,8 +280,8 @@ impl Token {
         Ok(Tried { kek, unlinked: self.astray_by(store, user, password), first, recalled: false })
     }
 
-    /// Unlinked keys of this user that came with this password. None while another person gave the present password:
-    /// that person must not get these keys.
+    /// Returns this user's unlinked keys that the password decrypts. Returns none while the current password is
+    /// temporary, because the person who set it must not obtain these keys.
     pub(in crate::token) fn astray_by(&self, store: &Store, user: &User, password: &[u8]) -> Vec<UserKeys> {
         if user.given || user.earlier_keys.unlinked.is_empty() {
             return Vec::new();
@@ -289,8 +290,8 @@ impl Token {
         user.earlier_keys.unlinked.iter().filter_map(|one| one.unlock(password, &pepper)).collect()
     }
 
-    /// Whether a right password changes nothing in the user's record. In a file that cannot be written nothing is
-    /// counted: whoever can write-protect it can also copy it.
+    /// Returns whether a correct password can be accepted without writing the user record. Nothing is counted in a
+    /// read-only file: anyone who can write-protect it can also copy it.
     fn needs_no_count(&self, store: &Store, counter: &FailureCounter, tried: &Tried) -> bool {
         if store.read_only() {
             return true;
@@ -331,8 +332,8 @@ impl Token {
             now.save_local(change)?;
             let person = now.user.person();
             let note = match verdict {
-                // This process has recorded the password before. A stale PIN and a right one may take turns for ever, so
-                // the caller limits their entries.
+                // This process has already audited this password. A stale PIN and a correct one may alternate
+                // indefinitely, so the caller rate-limits their entries.
                 _ if tried.recalled => None,
                 Verdict::Right(_) => event.map(|event| Note::of(event).by(Some(person.clone()))),
                 Verdict::Wrong => Some(refusal(person.clone(), Error::PinIncorrect)),
@@ -351,10 +352,11 @@ impl Token {
         judged.or_else(|error| self.judge_unwritten(before, tried, unwritten, event, error))
     }
 
-    /// Runs a transaction that counts a user's wrong passwords. A full disk must neither keep people out nor let
-    /// anybody guess for ever. `work` may run several times. `DeviceMemory` when even the reserve is used up. So `work`
-    /// saves the user's record whatever the password was: a right one then needs the same room as a wrong one, and the
-    /// error does not tell them apart.
+    /// Runs a transaction that counts failed logins, using reserved disk space if necessary: a full disk must neither
+    /// block logins nor allow unlimited guesses. `f` may run several times.
+    ///
+    /// Fails with `DeviceMemory` when the reserve is exhausted too. `f` must therefore save the user record for any
+    /// password, so that correct and wrong ones need the same space and the error does not distinguish them.
     fn write_count<T>(&self, store: &Store, mut work: impl FnMut(&mut Change<'_>) -> Result<T>) -> Result<T> {
         if store.renew_reserve() {
             match expecting_full_disk(|| self.write(store, Durable::OnDisk, &mut work)) {
@@ -377,10 +379,10 @@ impl Token {
         counted
     }
 
-    /// The answer when the count cannot be written now. On a disk without even the room that is reserved for counts,
-    /// right and wrong passwords get the same error. While another process holds the file, a right password is accepted
-    /// all the same; a wrong one gets the error, and counts later. That tells them apart, so after `max_failures` wrong
-    /// ones both get the error.
+    /// Decides a login attempt whose count cannot be written now. If even the reserved disk space is exhausted, correct
+    /// and wrong passwords get the same error. While another process has the file locked, a correct password is
+    /// accepted; a wrong one gets the error and is counted later. That distinguishes them, so after `max_failures`
+    /// wrong passwords both get the error.
     fn judge_unwritten(
         &self,
         counter: &FailureCounter,
@@ -420,7 +422,8 @@ fn locked(counter: &FailureCounter) -> Error {
     ))
 }
 
-/// Another process holds the file, the disk is full, or it became write-protected: what fails now may succeed later.
+/// Returns whether a write error is transient: another process has the file locked, the disk is full, or it became
+/// read-only.
 pub(super) fn cannot_write_now(error: Error) -> bool {
     matches!(error, Error::FunctionFailed | Error::DeviceMemory | Error::TokenWriteProtected)
 }
@@ -431,8 +434,9 @@ impl User {
     }
 }
 
-/// Compares a password with a user's record, and counts it. The right one proves the user's keys: it puts an altered public
-/// half right, and links unlinked keys that it opens. A former one proves nothing of the present keys.
+/// Compares a password with a user record, and updates the failure count. A correct password authenticates the user's
+/// keys, so this also repairs an altered public key and links the unlinked keys that it decrypts. A former password
+/// proves nothing about the current keys.
 fn compare(counter: &mut FailureCounter, tried: &Tried) -> Result<Verdict> {
     Ok(match UserKeys::unwrap(&tried.kek, &counter.user.keys) {
         Ok(keys) => {

@@ -1,4 +1,5 @@
-//! Logins with names that nobody has: of a user who was deleted or renamed, or whom this host does not know yet.
+//! Login attempts with an unknown user name: a user who was deleted or renamed, or has not been replicated to this host
+//! yet.
 
 use crate::store::Store;
 use crate::token::Token;
@@ -11,9 +12,10 @@ use crate::token::transaction::Durable;
 use strongroom_base::error::{Error, Result};
 
 impl Token {
-    /// Whether a PIN is the password of the slot's usual user. One such as `web:secret` may be that of a user `web` who
-    /// was deleted or renamed, or whom this host does not know yet. Then a wrong one locks nobody: after `max_failures`,
-    /// only this caller's PINs with an unknown name are refused, until an officer unlocks the user.
+    /// Checks a PIN of the form `name:password` with an unknown name as the default user's password. A PIN such as
+    /// `web:secret` may really be meant for a deleted, renamed or not yet replicated user `web`, so a failure locks no
+    /// user. After `max_failures`, only this caller's PINs with unknown names are rejected, until an officer unlocks
+    /// the default user.
     pub(super) fn is_his(&self, store: &Store, user: &User, pin: &[u8]) -> Result<()> {
         let name = pin.iter().position(|byte| *byte == b':').map(|colon| &pin[..colon]);
         let name = name.and_then(|name| std::str::from_utf8(name).ok());
@@ -25,7 +27,7 @@ impl Token {
             let kek = self.try_password(store, user, pin)?.kek;
             if UserKeys::opens(&kek, &user.keys) {
                 if counter.count_of_source() > 0 && !store.read_only() {
-                    // A count that cannot be reset now must not keep the user out.
+                    // Failure to reset the count must not block the login.
                     let _ = self.write(store, Durable::OnDisk, |change| {
                         let mut counter = FailureCounter::new(change, user.clone(), source, max_failures)?;
                         counter.reset();

@@ -1,8 +1,8 @@
-//! Logins that go with a program from host to host, without the PIN.
+//! Login tickets, which let a remote client restore its login on any host without the PIN.
 //!
-//! A ticket has the user's keys, encrypted under a secret in the record of the client that the program runs on. All hosts have
-//! that record, so each opens the ticket: also after all were restarted, and without etcd. It opens only for this client, and
-//! for nobody after the client was revoked. Hosts store no tickets.
+//! A ticket holds the user's keys, encrypted under a secret in the client's record. All hosts have that record, so any
+//! of them can decrypt the ticket, even after they all restarted and without etcd. A ticket is valid only for that
+//! client, and only until the client is revoked. Hosts do not store tickets.
 
 use super::enrolment::wall_clock;
 use super::login_audit::Proof;
@@ -18,8 +18,8 @@ use strongroom_base::error::{Error, Result};
 use strongroom_crypto::{Secret, derive};
 use strongroom_model::Id;
 
-/// What a ticket begins with, in clear: the mark of the user's record, when they logged in, and how often their logins had been
-/// ended by then.
+/// The length of a ticket's plaintext header: the write token of the user record, the login time, and the user's logout
+/// counter at that time.
 const HEAD: usize = MARK + 8 + 8;
 
 fn key(store: &Store, client: &Client, head: &[u8]) -> Secret {
@@ -27,7 +27,7 @@ fn key(store: &Store, client: &Client, head: &[u8]) -> Secret {
 }
 
 impl Token {
-    /// A ticket for a login of a program on this client.
+    /// Issues a ticket for a login made by this client.
     pub fn ticket(&self, login: &Login, client: &Client) -> Result<Secret> {
         let store = self.store()?;
         let user = store.user(login.user)?.filter(|_| !login.ended()).ok_or(Error::UserNotLoggedIn)?;
@@ -37,8 +37,9 @@ impl Token {
         Ok(Secret::from([head, keys].concat()))
     }
 
-    /// Logs a user in by a ticket. `UserNotLoggedIn` if their login would not have gone on, was ended, or is older than `most`.
-    /// `Pending` if this host does not have the user yet as the ticket's host had them.
+    /// Restores a login from a ticket. Fails with `UserNotLoggedIn` if the login is no longer valid, was ended, or is
+    /// older than `max_age`. Fails with `Pending` if this host has not yet replicated the version of the user record
+    /// that the issuing host had.
     pub fn log_in_by_ticket(
         &self,
         ticket: &[u8],

@@ -1,4 +1,4 @@
-//! What users do with their own passwords, and what others may know about a user.
+//! Password changes by users themselves, and the listing of users.
 
 use crate::audit::{Event, Note};
 use crate::store::{Kind, ReadRecords};
@@ -16,15 +16,15 @@ use strongroom_model::config::ResetPolicy;
 use strongroom_model::token::Role;
 
 impl Token {
-    /// C_SetPIN: changes the password of the user who is logged in, or of the default user in a public session. Both
-    /// PINs may begin with the user's `name:`. If the change brings new keys (`new_keys.rs`), earlier logins end, and
-    /// the answer is the login to go on with.
+    /// C_SetPIN: changes the password of the logged-in user, or of the default user in a public session. Both PINs may
+    /// start with the user's `name:`. If the change renews the user's keys (`key_renewal.rs`), earlier logins end and
+    /// the replacement login is returned.
     pub fn set_pin(&self, access: Access<'_>, old: &[u8], new: &[u8]) -> Result<Option<Arc<Login>>> {
         self.change_password(access, old, new, false)
     }
 
-    /// As `set_pin`. With `end_logins` the change always brings new keys, because these end logins everywhere: also in
-    /// processes and on hosts with an older version of this library.
+    /// Like `set_pin`. With `end_logins` the user's keys are always renewed, because that ends logins everywhere, even
+    /// in processes and on hosts that run an older version of this library.
     pub fn change_password(
         &self,
         access: Access<'_>,
@@ -39,7 +39,7 @@ impl Token {
         self.change_own(&login, new, end_logins)
     }
 
-    /// Checks the old password. Answers the login that it proves, and the new password without the user's name.
+    /// Verifies the old password. Returns the resulting login, and the new password without its `name:` prefix.
     pub(in crate::token) fn prove_present<'a>(
         &self,
         access: Access<'_>,
@@ -60,8 +60,8 @@ impl Token {
         Ok((self.authenticate(role, who.as_deref(), old_password, None)?, new))
     }
 
-    /// Changes a user's own password. `PinIncorrect` when an officer gave another one or deleted the user after the old
-    /// one was proved: the officer's decision is the later one.
+    /// Changes the user's own password. Fails with `PinIncorrect` if an officer reset the password or deleted the user
+    /// after the old password was verified: the officer's later change wins.
     pub(in crate::token) fn change_own(
         &self,
         login: &Arc<Login>,
@@ -81,8 +81,8 @@ impl Token {
             let user = change.user(login.user)?.filter(|user| user.credential == login.credential);
             let mut user = user.ok_or(Error::PinIncorrect)?;
             login.earlier.follow(user.earlier_keys.clone());
-            // On another host the user may have other keys, and this host may receive them after what is encrypted for
-            // them.
+            // The user may have different keys on another host, and objects encrypted for them may arrive here before
+            // the keys do.
             let may_wait = change.member_id().is_some() || !user.earlier_keys.unlinked.is_empty();
             let renewed = new_keys::own_password(change, policy, &mut user, login, end_logins)?;
             user.set_password(stretch, &kek, renewed.as_ref().unwrap_or(&login.keys))?;
@@ -102,7 +102,8 @@ impl Token {
         })?;
         let Some(next) = renewed else { return Ok(None) };
         self.index_for_change().forget_opened(true);
-        // The password is changed, even if this login cannot go on because the user was changed again meanwhile.
+        // The password change stands even if the new login is already invalid because of a concurrent change to the
+        // user.
         Ok(self.let_in(&store, next).ok())
     }
 

@@ -1,4 +1,4 @@
-//! What a process remembers of passwords, so that only the first login of a user pays for Argon2id.
+//! The per-process password cache, which lets all but a user's first login skip Argon2id.
 
 use crate::token::people::failures::{FailureCounter, Source};
 use crate::token::people::login_audit::RecentEntries;
@@ -15,15 +15,16 @@ use strongroom_model::Id;
 /// How many wrong passwords are remembered for each user.
 const MAX_WRONG_PASSWORDS: usize = 8;
 
-/// Remembers right passwords: for each user the KEK, with the credential version that the KEK belongs to. The KEK is
-/// encrypted under a key made from the password and a random key of this process.
+/// Caches correct passwords: each user's KEK, with the credential version that it belongs to. The KEK is encrypted
+/// under a key derived from the password and a random per-process key.
 #[derive(Default)]
 pub struct Verifiers {
     process: Option<Secret>,
     known: HashMap<Id, (u64, Vec<u8>)>,
-    /// The same for the latest wrong passwords, so that a retry loop with a stale PIN costs no Argon2id.
+    /// The KEKs of the most recent wrong passwords, so that a retry loop with a stale PIN does not run Argon2id each
+    /// time.
     wrong: HashMap<Id, VecDeque<(Stretch, Vec<u8>)>>,
-    /// For each user their encrypted keys and the public half, which turned out to belong together.
+    /// Each user's encrypted keys and public key, once verified to match.
     proved: HashMap<Id, (Vec<u8>, [u8; 32])>,
     given: Vec<Weak<Login>>,
     /// Wrong passwords that could not be counted in the file yet.
@@ -42,7 +43,7 @@ fn unwritten_key(counter: &FailureCounter) -> UnwrittenKey {
 }
 
 impl Verifiers {
-    /// Forgets all passwords. Logins stay known, so that they can still be ended.
+    /// Clears all cached passwords. Logins stay registered, so that they can still be ended.
     pub fn forget(&mut self) {
         *self = Verifiers { given: std::mem::take(&mut self.given), ..Verifiers::default() };
     }
@@ -51,7 +52,7 @@ impl Verifiers {
         Secret::from(&Hmac::sha256(process, &[&user.0, password])[..])
     }
 
-    /// The KEK, if this very password was proved before and the user got no other one since.
+    /// Returns the cached KEK, if this password was verified before and has not been changed since.
     pub(in crate::token) fn recall(&self, user: &User, password: &[u8]) -> Option<Secret> {
         let (credential, sealed) = self.known.get(&user.header.id)?;
         if *credential != user.credential {
@@ -61,14 +62,14 @@ impl Verifiers {
         user_keys::unwrap(&key, b"verifier", sealed).ok()
     }
 
-    /// The KEK of a password that was wrong for the user's present salt and cost.
+    /// Returns the cached KEK of a wrong password, for the user's current salt and KDF cost.
     pub(in crate::token) fn recall_wrong(&self, user: &User, password: &[u8]) -> Option<Secret> {
         let key = Self::key(self.process.as_ref()?, user.header.id, password);
         let mut current = self.wrong.get(&user.header.id)?.iter().filter(|one| one.0 == user.stretch);
         current.find_map(|(_, sealed)| user_keys::unwrap(&key, b"verifier", sealed).ok())
     }
 
-    /// Remembers a right password. Answers whether it is the first one of this credential version.
+    /// Caches a correct password. Returns whether it is the first for this credential version.
     pub(in crate::token) fn remember(&mut self, user: &User, password: &[u8], kek: &Secret) -> Result<bool> {
         let sealed = self.seal(user, password, kek)?;
         let before = self.known.insert(user.header.id, (user.credential, sealed));
@@ -96,7 +97,7 @@ impl Verifiers {
         user_keys::wrap(&Self::key(process, user.header.id, password), b"verifier", kek)
     }
 
-    /// The user's keys, opened by the right password.
+    /// Decrypts the user's keys with the KEK of the correct password.
     pub(in crate::token) fn open(&self, user: &User, kek: &Secret) -> Result<UserKeys> {
         match self.proved.get(&user.header.id) {
             Some((wrapped, public)) if *wrapped == user.keys && *public == user.public => {
@@ -106,7 +107,7 @@ impl Verifiers {
         }
     }
 
-    /// Remembers that a user's encrypted keys and the public half in their record belong together.
+    /// Records that a user's encrypted keys match the public key in their record.
     pub(in crate::token) fn has_opened(&mut self, user: &User) {
         self.proved.insert(user.header.id, (user.keys.clone(), user.public));
     }
@@ -121,7 +122,7 @@ impl Verifiers {
         self.given.push(Arc::downgrade(login));
     }
 
-    /// Takes out the wrong passwords that are still to be counted in the file.
+    /// Removes and returns the failed attempts that have not been counted in the file yet.
     pub(super) fn take_unwritten(&mut self, counter: &FailureCounter) -> Vec<FailureTag> {
         self.unwritten.remove(&unwritten_key(counter)).unwrap_or_default()
     }

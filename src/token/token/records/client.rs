@@ -1,25 +1,27 @@
-//! The records of a token's clients: machines that reach it over the network, each with a certificate of its own.
+//! Records of enrolled clients (machines that reach the token over the network, each with its own certificate), and the
+//! users' logout counters.
 //!
-//! A client believes the token's present hosts only. So these records stay with the hosts: no backup brings one back or takes
-//! one away, and a file whose host gets a new identity has none.
+//! A client trusts only the token's current hosts, so these records are tied to those hosts: a restore neither adds nor
+//! removes any, and a file whose host gets a new identity has none.
 //!
-//! They are objects of owners that nobody is, so no search finds them. Builds before this one carry them along.
+//! They are stored as objects of reserved owner ids, so no object search finds them. Older builds preserve them
+//! unchanged.
 
 use crate::store::{BodyKey, Change, Header, Kind, ReadRecords, RecordRow, Term};
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 use strongroom_model::object::{Object, Value};
 
-/// The owner of clients.
+/// The reserved owner id of client records.
 const CLIENTS: Id = Id([0xfe; 16]);
-/// The owner of records without content, one for each user whose logins were ended. A record's id is the user's with all
-/// bits inverted, and its version says how often.
+/// The reserved owner id of logout counters: empty records, one per user whose logins were ever ended. The record id is
+/// the user id with all bits inverted, and the record version is the count.
 const LOGOUTS: Id = Id([0xfd; 16]);
 
-/// The derivation string for the key of their bodies.
+/// The derivation label of the key that encrypts these records.
 const KEY: &[u8] = b"clients";
 
-/// Fields of a client's record.
+/// The field tag of the name in a client record.
 const NAME: u64 = 1;
 const USERS: u64 = 40;
 const PROOF: u64 = 41;
@@ -27,24 +29,24 @@ const INVITED_UNTIL: u64 = 42;
 const VALID_UNTIL: u64 = 43;
 const TICKETS: u64 = 44;
 
-/// A machine that is enrolled, or invited to be. Times are seconds since 1970.
+/// An enrolled or invited client machine. Times are Unix seconds.
 #[derive(Clone)]
 pub struct Client {
     pub id: Id,
     pub name: String,
-    /// Whom it may log in as. Empty: anybody.
+    /// The users that it may log in as. Empty means any user.
     pub users: Vec<Id>,
-    /// When its invitation ends. `None`: it is enrolled.
+    /// When its invitation expires, or `None` once it is enrolled.
     pub invited_until: Option<u64>,
-    /// When its certificate ends. `None`: never.
+    /// When its certificate expires, or `None` for never.
     pub valid_until: Option<u64>,
-    /// SHA-256 of what it shows: the invitation's code and host, and later the certificate.
+    /// The SHA-256 of its credential: the invitation code and host key at first, and the certificate after enrolment.
     pub(in crate::token) proof: Vec<u8>,
-    /// The secret of its tickets. The heap wipes it.
+    /// The secret that encrypts its login tickets. The allocator wipes it when it is freed.
     pub(in crate::token) tickets: Vec<u8>,
 }
 
-/// Whether a record is one of those that this file describes.
+/// Returns whether a record is a client record or a logout counter.
 pub fn is_record(header: &Header) -> bool {
     header.kind == Kind::Object && [CLIENTS, LOGOUTS].contains(&header.owner)
 }
@@ -85,7 +87,7 @@ impl Client {
         Ok(records.find(Kind::Object, &[CLIENTS], &[])?.iter().map(|header| header.id).collect())
     }
 
-    /// The client that shows this.
+    /// Finds the client with this credential digest.
     pub(in crate::token) fn with_proof(records: &impl ReadRecords, proof: &[u8]) -> Result<Option<Client>> {
         let Some(header) = records.find(Kind::Object, &[CLIENTS], &[term(proof)])?.pop() else {
             return Ok(None);
@@ -118,12 +120,12 @@ fn version(records: &impl ReadRecords, id: Id) -> Result<u64> {
     Ok(records.load(Kind::Object, id)?.map_or(0, |record| record.header.version))
 }
 
-/// The id of a user's record of logouts, and the other way round.
+/// Converts a user id to the id of its logout counter, or back.
 pub(in crate::token) fn mirrored(id: Id) -> Id {
     Id(id.0.map(|byte| !byte))
 }
 
-/// How often all logins of a user were ended.
+/// Returns a user's logout counter: how many times all their logins were ended.
 pub(in crate::token) fn logouts_of(records: &impl ReadRecords, user: Id) -> Result<u64> {
     version(records, mirrored(user))
 }
@@ -138,13 +140,13 @@ pub(in crate::token) fn count_logout(change: &mut Change<'_>, user: Id) -> Resul
     put(change, (LOGOUTS, mirrored(user)), &[], &[])
 }
 
-/// All these records of a file.
+/// Returns all client records and logout counters.
 pub(in crate::token) fn rows(records: &impl ReadRecords) -> Result<Vec<RecordRow>> {
     let headers = records.find(Kind::Object, &[CLIENTS, LOGOUTS], &[])?;
     headers.into_iter().filter_map(|header| records.whole(header.id).transpose()).collect()
 }
 
-/// Puts others in the place of all these records. The file is in no cluster.
+/// Replaces all client records and logout counters with `others`. The token must not be in a cluster.
 pub(in crate::token) fn replace(change: &mut Change<'_>, others: &[RecordRow]) -> Result<()> {
     for header in change.find(Kind::Object, &[CLIENTS, LOGOUTS], &[])? {
         change.remove(Kind::Object, header.id)?;

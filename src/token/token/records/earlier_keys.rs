@@ -1,18 +1,18 @@
-//! A user's earlier keys, so that what was encrypted for them still opens.
+//! A user's key history, which keeps data encrypted for earlier keys readable.
 //!
-//! Hosts of a cluster go on writing while they are cut off from each other. When a user gets new keys on one of them,
-//! another may still encrypt for the old ones, or give the user different new keys. When the hosts meet again, one
-//! version of the user's record gives way.
+//! Cluster hosts keep accepting writes while partitioned. When a user gets new keys on one host, another may still
+//! encrypt for the old keys, or give the user different new keys. When the partition heals, one version of the user
+//! record loses the conflict.
 //!
-//! So the record has *links*: earlier keys, encrypted for later ones (HPKE). Later keys open all earlier ones, and
-//! never the other way round.
+//! The record therefore holds *links*: earlier keys encrypted to later ones with HPKE. Later keys can decrypt all
+//! earlier ones, but never the reverse.
 //!
-//! Keys from a record that gave way may have no link yet. These *unlinked* keys stay in the record as they were,
-//! encrypted under the KEK of their password and under the reset key. Whoever opens them makes the link
+//! Keys from a discarded version may have no link yet. These *unlinked* keys stay in the record unchanged, encrypted
+//! under their password's KEK and under the reset key. The link is created as soon as they can be decrypted
 //! (`cluster/reconciliation.rs`).
 //!
-//! Two versions of a record are joined by keeping what either knows. That may happen in any order, on any host, and
-//! again.
+//! Two versions of a record are merged by taking the union. The merge is commutative and idempotent, and can run on any
+//! host.
 
 use crate::token::records::user_keys::{Stretch, UserKeys};
 use std::collections::BTreeSet;
@@ -21,11 +21,11 @@ use strongroom_crypto::Secret;
 use strongroom_model::Id;
 use strongroom_model::object::{Object, Value};
 
-/// The public half of a user's keys, which identifies them.
+/// A user's public key, which identifies their key set.
 pub type Public = [u8; 32];
 
-/// How many earlier keys a record keeps. It only remembers that still earlier ones existed: they would matter only to a
-/// host that was away during as many resets, each followed by a password of the user's own.
+/// The maximum number of earlier keys that a record stores. Of older ones it keeps only the public key: they would
+/// matter only to a host that was offline for that many resets, each followed by a user-chosen password.
 const MOST: usize = 16;
 
 /// Earlier keys (`of`), encrypted for later ones (`under`).
@@ -33,12 +33,12 @@ const MOST: usize = 16;
 struct Link {
     of: Public,
     under: Public,
-    /// Empty when nothing opens these keys any more: a reset destroyed them on purpose, or there were more than
-    /// [`MOST`].
+    /// Empty if the keys are unrecoverable: a reset destroyed them deliberately, or there were more than
+    /// [`MAX_EARLIER_KEYS`].
     sealed: Vec<u8>,
 }
 
-/// Keys from a record that gave way, as they were there.
+/// The keys of a record version that lost a conflict, in their original encrypted form.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UnlinkedKeys {
     pub public: Public,
@@ -56,12 +56,12 @@ pub struct EarlierKeys {
 }
 
 impl EarlierKeys {
-    /// These keys, and all that links lead to from them.
+    /// Returns this key and all keys reachable from it through links.
     fn from(&self, public: &Public) -> BTreeSet<Public> {
         self.by(public, |_| true)
     }
 
-    /// These keys, and all that such links lead to from them.
+    /// Returns this key and all keys reachable from it through links that satisfy `filter`.
     fn by(&self, public: &Public, counts: impl Fn(&Link) -> bool) -> BTreeSet<Public> {
         let (mut known, mut next) = (BTreeSet::from([*public]), vec![*public]);
         while let Some(under) = next.pop() {
@@ -71,17 +71,17 @@ impl EarlierKeys {
         known
     }
 
-    /// Whether links lead from the one key pair to the other.
+    /// Returns whether a chain of links leads from one key to the other.
     pub fn leads(&self, from: &Public, to: &Public) -> bool {
         self.from(from).contains(to)
     }
 
-    /// Whether keys open what was encrypted for others: they are the same, or links open these.
+    /// Returns whether `keys` can decrypt data encrypted for `of`, directly or through links.
     pub fn opens(&self, keys: &Public, of: &Public) -> bool {
         self.by(keys, |link| !link.sealed.is_empty()).contains(of)
     }
 
-    /// The earlier keys that these open, newest first.
+    /// Decrypts the earlier keys reachable from `keys`, newest first.
     pub fn open(&self, user: Id, keys: &UserKeys) -> Vec<UserKeys> {
         let mut all = vec![keys.clone()];
         let mut at = 0;
@@ -96,7 +96,7 @@ impl EarlierKeys {
         all.split_off(1)
     }
 
-    /// Links keys that were unlinked and that somebody opened: encrypts them for the present ones.
+    /// Links previously unlinked keys that have been decrypted, by encrypting them for the current keys.
     pub fn link(&mut self, user: Id, present: &Public, found: &UserKeys) -> Result<()> {
         if self.unlinked.iter().all(|one| one.public != found.public) {
             return Ok(());
@@ -110,7 +110,7 @@ impl EarlierKeys {
         Ok(())
     }
 
-    /// New keys follow `former`: encrypts `former` and `earlier` for them.
+    /// Records that `new` replaces `former`, by encrypting `former` and `earlier` for `new`.
     pub fn renew(
         &mut self,
         user: Id,
@@ -130,7 +130,7 @@ impl EarlierKeys {
         Ok(())
     }
 
-    /// New keys follow `former` after a reset that destroys: they open none of the earlier ones.
+    /// Records that `new` replaces `former` after a reset without escrow. The new keys cannot decrypt any earlier ones.
     pub fn give_up(&mut self, former: &Public, new: &Public) {
         let mut all = self.from(former);
         all.extend(self.links.iter().map(|link| link.of));
@@ -138,8 +138,8 @@ impl EarlierKeys {
         self.links = all.into_iter().map(|of| Link { of, under: *new, sealed: Vec::new() }).collect();
     }
 
-    /// Adds what another version of the record knows. `present` are the keys of this version, `gave_way` those of the
-    /// other one if they differ.
+    /// Merges in the history of another version of the record. `current` is this version's public key, and `discarded`
+    /// holds the other version's keys if they differ.
     pub fn join(&mut self, present: &Public, other: &EarlierKeys, gave_way: Option<UnlinkedKeys>) {
         for link in &other.links {
             let is_same = |one: &Link| (one.of, one.under) == (link.of, link.under);
@@ -157,7 +157,7 @@ impl EarlierKeys {
     }
 }
 
-/// Fields of unlinked keys.
+/// The first of the field tags of unlinked keys.
 const PUBLIC: u64 = 1;
 const SALT: u64 = 2;
 const MEMORY_KIB: u64 = 3;
@@ -182,8 +182,8 @@ fn each<T>(value: Option<&Value>, read: impl Fn(&Value) -> Option<T>) -> Option<
     }
 }
 
-/// Fields of the user's record; none when there is nothing. A link is the public half of the earlier keys (32 bytes),
-/// that of the later ones (32), and the ciphertext.
+/// Encoding as fields of the user record, which are omitted when empty. A link is the earlier public key (32 bytes),
+/// the later public key (32 bytes) and the ciphertext.
 impl EarlierKeys {
     pub fn encode(&self) -> [Option<Value>; 2] {
         let link = |link: &Link| bytes(&[&link.of[..], &link.under, &link.sealed].concat());
@@ -226,7 +226,7 @@ impl EarlierKeys {
 }
 
 impl UnlinkedKeys {
-    /// Opens the keys with the password that they came with.
+    /// Decrypts the keys with their original password.
     pub fn unlock(&self, password: &[u8], pepper: &Secret) -> Option<UserKeys> {
         let kek = self.stretch.kek(password, pepper).ok()?;
         UserKeys::unwrap(&kek, &self.keys).ok()?.with(&self.public).ok()
@@ -279,7 +279,7 @@ mod tests {
             now = next;
         }
         assert_eq!(opens(&earlier_keys, &now).len(), MOST);
-        // An old version of the record that comes late brings nothing back.
+        // An old record version that arrives late does not restore dropped keys.
         let before = earlier_keys.clone();
         earlier_keys.join(&now.public, &EarlierKeys::default(), Some(unlinked(&first)));
         assert_eq!(earlier_keys, before);

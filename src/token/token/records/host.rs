@@ -1,12 +1,12 @@
-//! The appliance user (AU), which AWS CloudHSM calls `app_user`: this host as one of the token's users.
+//! The host's identity: the appliance user (AU), which AWS CloudHSM calls `app_user`.
 //!
-//! It has an Ed25519 key and no password, and nobody logs in as it. Whoever can open the token's file acts as it where
-//! a role is needed and nobody is logged in. It checks the state and carries encrypted records. It opens, uses and
-//! manages nothing (`policy.rs`).
+//! It has an Ed25519 key and no password, and cannot log in. Any process that can open the token file acts as the AU
+//! when a role is needed and no user is logged in. It may verify the token's state and replicate encrypted records, but
+//! cannot decrypt, use or manage anything (`policy.rs`).
 //!
-//! Its key signs what the host sends to other hosts. It is not the key of the audit log: that one goes wherever the log
-//! goes, into a backup and onto a new host. This one stays with its file. Another host makes its own, so two hosts
-//! never sign as the same.
+//! Its key signs the host's messages to other hosts. The audit log has a separate key, which moves with the log into
+//! backups and onto new hosts. The AU key stays with its file, and every host generates a new one, so no two hosts
+//! share an identity.
 
 pub use strongroom_model::token::APPLIANCE_NAME as NAME;
 
@@ -48,25 +48,25 @@ impl Appliance {
         Appliance { id, public }
     }
 
-    /// SHA-256 of the public key, for people to compare.
+    /// Returns the SHA-256 of the public key, formatted for manual comparison.
     pub fn fingerprint(&self) -> String {
         format!("SHA256:{}", hex(&Hash::Sha256.digest(&self.public)))
     }
 }
 
-/// Makes a new identity for this file.
+/// Generates and stores a new identity for this file.
 pub fn make(change: &mut Change<'_>) -> Result<Appliance> {
     make_of(change, &PrivateKey::generate()?)
 }
 
-/// Gives this file an identity with a key that the host has already.
+/// Stores an identity for this file from an existing seed.
 pub(in crate::token) fn make_of(change: &mut Change<'_>, seed: &Secret) -> Result<Appliance> {
     let sealed = user_keys::wrap(&change.derived_secret(SECRET), &change.token_id().0, seed)?;
     change.set_local(ROW, &sealed)?;
     Appliance::of(seed)
 }
 
-/// This file's identity, in a transaction. Makes one if there is none.
+/// Returns this file's identity within a transaction, generating one if there is none.
 pub(in crate::token) fn own(change: &mut Change<'_>) -> Result<Appliance> {
     match seed(change)? {
         Some(seed) => Appliance::of(&seed),
@@ -80,18 +80,18 @@ fn seed(records: &impl ReadRecords) -> Result<Option<Secret>> {
     seed.map(Some).map_err(|_| Error::DeviceError.because("this host's identity (AU) was altered"))
 }
 
-/// The X25519 key pair derived from a host's seed. Only this host opens what is encrypted for it.
+/// Derives a host's X25519 key pair from its seed. Other hosts use it to encrypt secrets for this one.
 pub(in crate::token) fn receiving_pair(seed: &Secret) -> (Secret, [u8; 32]) {
     hpke::key_pair_of(&derive::hkdf_sha256(b"", seed, b"strongroom member receives", 32))
 }
 
-/// The private half of the receiving pair, and this host's id. `DeviceError` in a file without an identity.
+/// Returns this host's X25519 private key and its id. Fails with `DeviceError` if the file has no identity.
 pub(in crate::token) fn receiving_key(change: &Change<'_>) -> Result<(Secret, Id)> {
     let seed = present_seed(change)?;
     Ok((receiving_pair(&seed).0, Appliance::of(&seed)?.id))
 }
 
-/// The public half of the receiving pair. Errors as for [`receiving_key`].
+/// Returns this host's X25519 public key. Errors as for [`decryption_key`].
 pub(in crate::token) fn receives(change: &Change<'_>) -> Result<[u8; 32]> {
     Ok(receiving_pair(&present_seed(change)?).1)
 }

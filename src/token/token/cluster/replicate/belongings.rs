@@ -1,8 +1,8 @@
-//! The public keys and certificates that go to a clone with a private key.
+//! Copies a private key's related objects, its public keys and certificates, to a clone.
 //!
-//! They are copied after the key, and never make its replication fail. Then the clone's own ones are brought in line:
-//! otherwise an outdated certificate keeps the label and CKA_ID by which programs pair it with the active version.
-//! Every step can be repeated, so replicating again repairs a clone after an interruption.
+//! They are copied after the key, and never make its replication fail. The clone's existing related objects are then
+//! updated: otherwise an outdated certificate would keep the label and CKA_ID by which programs pair it with the active
+//! version. Every step is idempotent, so replicating again repairs a clone after an interruption.
 
 use crate::audit::{Event, Note};
 use crate::store::{Kind, ReadRecords, Store};
@@ -30,9 +30,9 @@ pub enum BelongingOutcome {
     NewerAtClone,
     /// The caller may not copy it, or its owner is missing at the clone.
     Refused,
-    /// The clone's certificate was destroyed, because its renewal arrived.
+    /// The clone's certificate was destroyed, because a renewed one was copied.
     Replaced,
-    /// The clone's object got the names of the retired version to which it belongs.
+    /// The clone's object was given the label and CKA_ID of the retired version to which it belongs.
     Renamed,
 }
 
@@ -52,8 +52,8 @@ impl Belonging {
 }
 
 impl Token {
-    /// Copies the public keys and certificates of replicated keys. `replicated`: the records that the clone now has as
-    /// they are here; all but private keys are ignored.
+    /// Copies the public keys and certificates of replicated keys. `replicated` lists the records that are now
+    /// identical at the clone; only the private keys among them are considered.
     pub fn replicate_belongings(
         &self,
         access: Access<'_>,
@@ -69,7 +69,7 @@ impl Token {
         let mut report = Vec::new();
         for key in &keys {
             let at_clone = to.objects_of_key(there, key)?;
-            // What the clone has and this token does not: it was renewed on one side since they were the same.
+            // Objects that only the clone has: one side renewed them after the tokens diverged.
             let mut unknown = Vec::new();
             for theirs in at_clone {
                 if store.load(Kind::Object, theirs.header.id)?.is_none() {
@@ -129,7 +129,8 @@ impl Token {
         Ok(report)
     }
 
-    /// The certificates of a key, whoever imported them, and the public keys that its owner made of it.
+    /// Returns a key's certificates, regardless of their owner, and the matching public keys that belong to the key's
+    /// owner.
     fn objects_of_key(&self, access: Access<'_>, key: &PrivateKey) -> Result<Vec<Opened>> {
         let store = self.looked()?;
         let public_value = key.opened.as_ref().map(|opened| {
@@ -143,8 +144,8 @@ impl Token {
         Ok(objects)
     }
 
-    /// Renames the certificates and public keys of a key's other versions that have a name of the active version, as
-    /// a rotation on this token would have done.
+    /// Renames certificates and public keys of inactive versions that still have the active version's label or CKA_ID,
+    /// as a rotation on this token would have done.
     fn rename_outdated(&self, access: Access<'_>, owner: Id, series: Id) -> Result<Vec<Belonging>> {
         let (store, login) = (self.looked()?, access.login.ok_or(Error::UserNotLoggedIn)?);
         let family = family_headers(&store, owner, series)?;
@@ -173,7 +174,7 @@ impl Token {
     }
 }
 
-/// Whether an object of the inactive version `key` still has a name of the active version.
+/// Returns whether an object of the inactive version `key` still has the active version's label or CKA_ID.
 fn is_outdated(store: &Store, object: &Object, key: &PrivateKey, active: &PrivateKey) -> bool {
     // The certificate of a pending version may have the key's label already.
     let has_old_label = key.is_retired() && active.has_name_of(store, object, CKA_LABEL);
