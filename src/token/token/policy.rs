@@ -1,8 +1,8 @@
-//! Who may do what: the one table. The rooms above decide no permissions.
+//! The access control policy, as a single table. Higher layers make no permission decisions.
 //!
-//! For some operations on some targets, a row has the answer for each kind of caller. What the objects themselves
-//! forbid (CKA_DESTROYABLE, CKA_SIGN and the like) comes on top. To add an operation: a name in [`Operation`], its
-//! rows, and a call of [`may`] where it is done.
+//! Each row gives the verdict for each kind of caller, for a set of operations and targets. Restrictions in the
+//! objects' own attributes (CKA_DESTROYABLE, CKA_SIGN and so on) apply in addition. To add an operation, add a variant
+//! to [`Operation`], its rows, and a call to [`may`] where it is performed.
 
 pub mod attacks;
 pub mod defaults;
@@ -20,32 +20,32 @@ use strongroom_model::object::Object;
 use strongroom_model::object::attribute::CKA_STRONGROOM_OWNER;
 use strongroom_model::object::template::Asker;
 
-/// What a caller is to an object.
+/// The caller's relationship to an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Who {
     Nobody,
-    /// A CU, for objects that they make or own, for session objects, and for objects without an owner.
+    /// A crypto user (CU), for objects that they create or own, session objects, and objects without an owner.
     User,
     /// A CU with whom the owner shares the object.
     Sharer,
-    /// A CU, for an object that another user owns and everybody may see.
+    /// A CU, for a public object that another user owns.
     Stranger,
     Officer,
-    /// AU: the host itself.
+    /// The appliance user (AU), which is the host itself.
     Appliance,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Operation {
-    /// Find it, read its attributes.
+    /// Find the object and read its attributes.
     See,
     /// Sign, decrypt, unwrap, derive with a private or secret key.
     UseSecret,
     /// Verify, encrypt, wrap with a public key.
     UsePublic,
-    /// Read key material that the key does not hide, digest it.
+    /// Read or digest key material that is not sensitive.
     Reveal,
-    /// Wrap it: it leaves the token.
+    /// Export the key by wrapping it.
     Export,
     Make,
     Change,
@@ -53,33 +53,33 @@ pub enum Operation {
     Destroy,
     /// Suspend and resume its use.
     Suspend,
-    /// Put a new version in its place.
+    /// Replace the key with a new version.
     Rotate,
-    /// Share and unshare it, and know with whom.
+    /// Share and unshare the key, and list who it is shared with.
     Share,
     /// Give it to another owner.
     Transfer,
     /// Copy it to a clone of the token, or accept the copy there.
     Replicate,
-    /// Trust a key without seeing it, so that keys which need a trusted one may leave under it.
+    /// Mark a key as trusted without seeing it, so that it can wrap keys that have CKA_WRAP_WITH_TRUSTED.
     Trust,
-    /// Make users, set their passwords, delete them; approve resets.
+    /// Create and delete users, set their passwords, and approve resets.
     ManageUsers,
-    /// Found a cluster, let hosts join it.
+    /// Create a cluster and admit hosts to it.
     ManageMembers,
-    /// Read the audit log. Only officers may: in AWS CloudHSM, too, users do not see the log.
+    /// Read the audit log. As in AWS CloudHSM, crypto users may not.
     ReadLog,
-    /// Make backups and schedules of them, remove old ones, restore over the present token.
+    /// Create, schedule and prune backups, and restore over the existing token.
     Backup,
     /// Remove old entries of the audit log that were exported.
     PruneLog,
-    /// Compare the records with the digest over all of them.
+    /// Verify the records against the state digest.
     CheckState,
-    /// Add, exchange and remove the seals that open the token's file.
+    /// Add, rotate and remove the seals that protect the token file.
     ManageSeal,
 }
 
-/// What an operation is done to.
+/// The kind of object that an operation acts on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Target {
     SessionPublic,
@@ -98,7 +98,7 @@ type Verdict = std::result::Result<(), Error>;
 struct Row {
     operations: &'static [Operation],
     targets: &'static [Target],
-    /// In the order of [`Who`].
+    /// One verdict per kind of caller, in the order of [`CallerRole`].
     verdicts: [Verdict; 6],
 }
 
@@ -107,7 +107,7 @@ const fn row(operations: &'static [Operation], targets: &'static [Target], verdi
 }
 
 const YES: Verdict = Ok(());
-/// For this caller there is no such object.
+/// The object is invisible to this caller.
 const GONE: Verdict = Err(Error::ObjectHandleInvalid);
 const LOGIN: Verdict = Err(Error::UserNotLoggedIn);
 const FORBIDDEN: Verdict = Err(Error::ActionProhibited);
@@ -119,8 +119,9 @@ const KEPT: Verdict = Err(Error::KeyNotWrappable);
 const PUBLIC: &[Target] = &[SessionPublic, TokenPublic];
 const PRIVATE: &[Target] = &[SessionPrivate, TokenPrivate];
 
-/// Ownership and sharing are as in AWS CloudHSM: officers manage people and touch no key. Sharers may derive from a
-/// key, too. But a derivation that copies its base key counts as [`Copy`] (`session/derive.rs`).
+/// The policy. Ownership and sharing follow AWS CloudHSM: officers manage accounts and cannot use keys. In addition,
+/// grantees may derive from a shared key, but a derivation that copies its base key counts as [`Copy`]
+/// (`session/derive.rs`).
 #[rustfmt::skip]
 const TABLE: &[Row] = &[
     //                                                  nobody  user  sharer     stranger   officer  appliance
@@ -141,24 +142,24 @@ const TABLE: &[Row] = &[
     row(&[Suspend],                &[TokenPublic],     [LOGIN,  YES,  FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN]),
     row(&[Rotate],                 &[TokenPrivate],    [GONE,   YES,  FORBIDDEN, GONE,      GONE,    GONE]),
     row(&[Rotate],                 &[TokenPublic],     [LOGIN,  YES,  FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN]),
-    // A session's key dies with its session: whoever wants another one makes it.
+    // Session keys end with their session, so they are regenerated rather than rotated.
     row(&[Rotate],  &[SessionPublic, SessionPrivate],
                                             [FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN]),
     row(&[Share],                  &[TokenPrivate],    [GONE,   YES,  FORBIDDEN, GONE,      GONE,    GONE]),
-    // Everybody sees a public object, and a session's object dies with its session: there is nothing to share.
+    // Public objects are visible to everyone, and session objects end with their session, so neither can be shared.
     row(&[Share],  &[SessionPublic, SessionPrivate, TokenPublic],
                                             [FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN]),
     row(&[Transfer],               &[TokenPrivate],    [GONE,   YES,  FORBIDDEN, GONE,      GONE,    GONE]),
     row(&[Transfer],               &[TokenPublic],     [LOGIN,  YES,  FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN]),
     row(&[Transfer],  &[SessionPublic, SessionPrivate],
                                             [FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN]),
-    // The objects stay encrypted. An officer names an object that they do not see by its id.
+    // Replicated objects stay encrypted, so an officer may replicate an invisible one by its id.
     row(&[Replicate],              &[TokenPrivate],    [GONE,   YES,  FORBIDDEN, GONE,      YES,     GONE]),
     row(&[Replicate],              &[TokenPublic],     [LOGIN,  YES,  FORBIDDEN, FORBIDDEN, YES,     FORBIDDEN]),
     row(&[Replicate],  &[SessionPublic, SessionPrivate],
                                             [FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN]),
     row(&[Trust],                  &[TokenPrivate],    [LOGIN,  LOGIN, LOGIN,    LOGIN,     YES,     FORBIDDEN]),
-    // An officer who sees an object trusts it by changing its attribute.
+    // For a visible object, an officer sets CKA_TRUSTED directly instead.
     row(&[Trust],  &[SessionPublic, SessionPrivate, TokenPublic],
                                             [FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN]),
     row(&[ManageUsers, ManageMembers, ReadLog, PruneLog, ManageSeal, Backup], &[Token],
@@ -167,7 +168,8 @@ const TABLE: &[Row] = &[
 ];
 
 impl Operation {
-    /// Whether it writes. On the token, it then needs a read-write session.
+    /// Returns whether the operation modifies anything. If so, it needs a read-write session unless the target is a
+    /// session object.
     const fn writes(self) -> bool {
         matches!(
             self,
@@ -199,7 +201,8 @@ impl Target {
     }
 }
 
-/// The rows of [`TABLE`] by operation and target. Each use of a key asks several times.
+/// [`POLICY_TABLE`] expanded at compile time for lookup by operation and target. Each use of a key consults it several
+/// times.
 static VERDICTS: [[[Verdict; 6]; Token as usize + 1]; ManageSeal as usize + 1] = {
     let mut verdicts = [[[Err(Error::GeneralError); 6]; Token as usize + 1]; ManageSeal as usize + 1];
     let mut rest = TABLE;
@@ -222,7 +225,7 @@ fn verdict(who: Who, operation: Operation, target: Target) -> Verdict {
     VERDICTS[operation as usize][target as usize][who as usize]
 }
 
-/// What the caller is, without regard to an object.
+/// Returns the caller's role, regardless of any object.
 fn who(login: Option<&Arc<Login>>) -> Who {
     match login.filter(|login| !login.ended()).map(|login| login.role) {
         None => Who::Nobody,
@@ -232,7 +235,7 @@ fn who(login: Option<&Arc<Login>>) -> Who {
     }
 }
 
-/// What the caller is to an object in the token's file.
+/// Returns the caller's relationship to a token object.
 fn who_to(login: Option<&Arc<Login>>, found: &Opened) -> Who {
     let Some(login) = login.filter(|_| who(login) == Who::User) else { return who(login) };
     if found.header.owner != Id::NONE {
@@ -255,15 +258,15 @@ fn writable(access: Access<'_>, operation: Operation, target: Target) -> Result<
     if read_only { Err(Error::SessionReadOnly) } else { Ok(()) }
 }
 
-/// Whether the caller may make such an object: `UserNotLoggedIn`, `SessionReadOnly`.
+/// Checks that the caller may create this object. Fails with `UserNotLoggedIn` or `SessionReadOnly`.
 pub fn may_make(access: Access<'_>, object: &Object) -> Result<()> {
     let target = Target::of(object.is_token(), object.is_private());
     verdict(who(access.login), Make, target)?;
     writable(access, Make, target)
 }
 
-/// Whether the caller may do this to an object. Errors from the table, and `SessionReadOnly`. `found` is `None` for an
-/// object that is only in memory.
+/// Checks that the caller may perform `operation` on an object. Fails with the table's error, or `SessionReadOnly`.
+/// `found` is `None` for an in-memory object.
 pub fn may(access: Access<'_>, operation: Operation, key: &Key, found: Option<&Opened>) -> Result<()> {
     let who = found.map_or_else(|| who(access.login), |found| who_to(access.login, found));
     let target = Target::of(key.is_token(), key.is_private());
@@ -271,8 +274,8 @@ pub fn may(access: Access<'_>, operation: Operation, key: &Key, found: Option<&O
     writable(access, operation, target)
 }
 
-/// Whether the caller may do this to a record that nobody opened. `owner`: its owner, or the maker of a public
-/// object.
+/// Checks that the caller may perform `operation` on a record that has not been decrypted. `owner` is its owner, or the
+/// creator of a public object.
 pub fn may_to_record(access: Access<'_>, operation: Operation, owner: Id, private: bool) -> Result<()> {
     let who = match (who(access.login), access.login) {
         (Who::User, Some(login)) if login.user != owner => Who::Stranger,
@@ -283,18 +286,18 @@ pub fn may_to_record(access: Access<'_>, operation: Operation, owner: Id, privat
     writable(access, operation, target)
 }
 
-/// Whether the caller may do this to the token or its users.
+/// Checks that the caller may perform a management operation on the token or its users.
 pub fn may_manage(access: Access<'_>, operation: Operation) -> Result<()> {
     verdict(who(access.login), operation, Token)?;
     writable(access, operation, Token)
 }
 
-/// Whether the caller may see objects of this kind at all. Owners and sharers are checked separately.
+/// Returns whether the caller may see objects of this kind at all. Ownership and sharing are checked separately.
 pub fn may_see(login: Option<&Arc<Login>>, token: bool, private: bool) -> bool {
     verdict(who(login), See, Target::of(token, private)).is_ok()
 }
 
-/// The operation that a use of this key is.
+/// Returns the operation that a cryptographic use of this key counts as.
 pub fn using(key: &Key) -> Operation {
     if matches!(key.class(), CKO_PRIVATE_KEY | CKO_SECRET_KEY) { UseSecret } else { UsePublic }
 }
@@ -336,7 +339,7 @@ mod tests {
         for operation in [UseSecret, Reveal, Export, Suspend, Rotate] {
             assert!(verdict(Who::Officer, operation, TokenPublic).is_err(), "{operation:?}");
         }
-        // The host reads basic information and checks digests. It uses no key and manages nobody.
+        // The appliance user only reads basic information and checks digests. It cannot use keys or manage users.
         for target in [SessionPublic, SessionPrivate, TokenPublic, TokenPrivate] {
             let all = [
                 UseSecret, UsePublic, Reveal, Export, Make, Change, Copy, Destroy, Suspend, Rotate, Share,

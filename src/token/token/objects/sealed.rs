@@ -1,14 +1,16 @@
-//! Sealed session objects. A service keeps session objects only in memory, and gives its client an encrypted copy of each. Any
-//! service of the token restores the object from that copy, after a restart, a failover or a fork.
+//! Sealed session objects, which let session objects survive a service restart, a failover or a fork. The service keeps
+//! session objects only in memory and gives the client an encrypted copy of each, which any service of the same token
+//! can restore.
 //!
-//! The sealing key follows from a secret of the token and from the client's scope, so a copy is useless to another client. For
-//! a private object it also follows from the user's keys and from the number of their forced logouts.
+//! The sealing key is derived from a token secret and the client's scope, so a copy is useless to another client. For a
+//! private object it also depends on the user's keys and forced-logout counter.
 //!
-//! The session copy of a token key is sealed without its key material, and gets that from the original again. Otherwise it would
-//! outlive the original's destruction.
+//! A session copy of a token key is sealed without its key material, which is reloaded from the original. Otherwise it
+//! would outlive the original's destruction.
 //!
-//! A sealed object is one byte that says whether it is private, and then the AES-GCM encryption of: the handle of its original
-//! (u64, or 0), its unique id (16 bytes), and its attributes (`object/encoding.rs`). The handle is authenticated with it.
+//! Format: one byte that says whether the object is private, then the AES-GCM encryption of the original's handle (u64,
+//! or 0), the unique id (16 bytes) and the attributes (`object/encoding.rs`). The object's handle is the associated
+//! data.
 
 use crate::store::{ReadRecords, Store};
 use crate::token::objects::handles::Place;
@@ -24,17 +26,18 @@ use strongroom_model::mechanism::Key;
 use strongroom_model::object::{AttributeType, Object, rules};
 use strongroom_model::token::Handle;
 
-/// How many copies of an object exist at most while it is sealed or restored. A data object may have many megabytes.
+/// The maximum number of copies of an object in memory while it is sealed or restored. A data object can be many
+/// megabytes.
 const COPIES: usize = 5;
 
-/// A session object in the form that a client keeps.
+/// An encrypted session object, as stored by the client.
 pub struct Sealed {
     pub handle: Handle,
     pub is_private: bool,
     pub bytes: Vec<u8>,
 }
 
-/// `user`: the login, for a private object.
+/// Derives the sealing key. `user` is the login for a private object, and `None` otherwise.
 fn sealing_key(store: &Store, scope: &[u8], user: Option<&Login>) -> Secret {
     let (own, logouts) = user.map_or((&[][..], 0), |login| (&login.keys.own[..], login.logouts));
     let purpose = [&b"strongroom session object"[..], &logouts.to_le_bytes(), scope].concat();
@@ -111,7 +114,7 @@ impl Token {
         index.reserve(1)?;
         let added = index.add_session(access.session, Arc::new(Key::new(object)), Some(handle));
         if added != handle {
-            // Only the handle that follows from an idempotency key is the same in each application.
+            // Only a handle derived from an idempotency key can be reproduced in another application.
             index.remove(added);
             return Err(Error::ObjectHandleInvalid);
         }

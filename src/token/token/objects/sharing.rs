@@ -1,10 +1,10 @@
-//! Who owns an object, with whom a key is shared, and how that changes.
+//! Object ownership and key sharing, enforced by encryption.
 //!
-//! A share is the object's data key as an HPKE ciphertext to the public key of the other user, the *sharer*. The
-//! object's search terms also go into the sharer's scope, so sharers find and open it like their own objects. A user
-//! who loses a key may have kept its data key. So whatever takes a key from someone gives it a new data key.
+//! Sharing a key encrypts its data key with HPKE to the other user's public key, which makes that user a *grantee*. The
+//! object's search terms are also added to the grantee's scope, so grantees find and decrypt it like their own objects.
+//! A user who loses access may have kept the data key, so every revocation gives the object a new one.
 //!
-//! C programs see this as two attributes, CKA_STRONGROOM_OWNER and CKA_STRONGROOM_SHARED_WITH.
+//! PKCS#11 applications see this as two attributes, CKA_STRONGROOM_OWNER and CKA_STRONGROOM_SHARED_WITH.
 
 use crate::audit::{Event, Note, Person};
 use crate::store::{BodyKey, Change, Header, Kind, ReadRecords, Store, Term};
@@ -29,7 +29,7 @@ use strongroom_model::object::attribute::{
 use strongroom_model::object::{Object, Template, Value, rules, search};
 use strongroom_model::token::{Handle, Role};
 
-/// One change of an object's owner or sharers.
+/// One change to an object's owner, or to the users it is shared with.
 pub enum HolderChange {
     Share(Id),
     Unshare(Id),
@@ -38,47 +38,47 @@ pub enum HolderChange {
     Give(Id),
 }
 
-/// Looks up who holds an object, and the names of users, for the attributes about owner and sharing.
+/// Callbacks that look up an object's grantees and users' names, for the owner and sharing attributes.
 pub(in crate::token) struct People<'a> {
     pub holders: &'a dyn Fn(Id) -> Result<Vec<Id>>,
     pub name: &'a dyn Fn(Id) -> Result<String>,
 }
 
-/// Finds everything that is shared with a user, in that user's scope.
+/// The index term under which everything shared with a user is found, in that user's scope.
 pub fn shared_term() -> Term {
     (CKA_STRONGROOM_SHARED_WITH, Vec::new())
 }
 
-/// A mark in the owner's scope: somebody who lost the object may have kept its data key, so the next version gets a new
-/// one. (Whoever sets the mark, such as an officer, cannot write that version.)
+/// The index term, in the owner's scope, that forces a new data key on the next write: a user who lost access may have
+/// kept the old one. Whoever sets it, such as an officer, cannot re-encrypt the object.
 pub fn lost_term() -> Term {
     (CKA_STRONGROOM_SHARED_WITH, b"lost".to_vec())
 }
 
-/// A mark in the owner's scope: this sharer's copy of the data key was encrypted again, for these new keys of theirs.
-/// Each time adds a term. So if hosts have two copies of one version, all keep the newer one.
+/// The index term, in the owner's scope, recording that a grantee's copy of the data key was rewrapped for their new
+/// public key. Each rewrap adds a term, so hosts with two copies of one revision all keep the newer one.
 pub fn moved_term(sharer: Id, public: &[u8; 32]) -> Term {
     (CKA_STRONGROOM_SHARED_WITH, [&b"moved"[..], &sharer.0, public].concat())
 }
 
-/// Splits a template: first the attributes about owner and sharing, then the others.
+/// Splits a template into the owner and sharing attributes, and the rest.
 pub fn split(template: Template) -> (Template, Template) {
     let ours = |kind: AttributeType| matches!(kind, CKA_STRONGROOM_OWNER | CKA_STRONGROOM_SHARED_WITH);
     template.into_iter().partition(|(kind, _)| ours(*kind))
 }
 
 impl Token {
-    /// Lets users (CU) use a key. `ArgumentsBad` for a name that no user has.
+    /// Shares a key with crypto users. Fails with `ArgumentsBad` for an unknown user name.
     pub fn share(&self, access: Access<'_>, handle: Handle, names: &[impl AsRef<str>]) -> Result<()> {
         self.change_custody(access, handle, names, HolderChange::Share)
     }
 
-    /// Takes a key away from users. It is no error if one of them does not have it.
+    /// Revokes users' access to a key. Users who have no access are ignored.
     pub fn unshare(&self, access: Access<'_>, handle: Handle, names: &[impl AsRef<str>]) -> Result<()> {
         self.change_custody(access, handle, names, HolderChange::Unshare)
     }
 
-    /// Gives an object to another user. The giver loses it; users with whom it is shared keep it.
+    /// Transfers an object to another user. The previous owner loses access; users it is shared with keep theirs.
     pub fn transfer(&self, access: Access<'_>, handle: Handle, name: &str) -> Result<()> {
         self.change_custody(access, handle, &[name], HolderChange::Give)
     }
@@ -108,8 +108,7 @@ impl Token {
         user.map(|user| user.header.id).ok_or_else(nobody)
     }
 
-    /// The changes that attributes about owner and sharing ask for. `AttributeValueInvalid` for a name that no user
-    /// has.
+    /// Parses owner and sharing attributes into changes. Fails with `AttributeValueInvalid` for an unknown user name.
     pub(in crate::token) fn holder_changes(&self, said: &Template) -> Result<Vec<HolderChange>> {
         let one = |(kind, value): &(AttributeType, Value)| {
             let text = std::str::from_utf8(value.bytes().unwrap_or_default());
@@ -124,7 +123,7 @@ impl Token {
         said.iter().map(one).collect()
     }
 
-    /// One attribute as the caller may read it: see `rules::read`.
+    /// Reads one attribute, if the caller may: see `rules::read`.
     pub(in crate::token) fn attribute(
         &self,
         access: Access<'_>,
@@ -135,7 +134,7 @@ impl Token {
         self.attribute_by(access, object, kind, &people)
     }
 
-    /// One attribute as the caller may read it. `people` looks up holders and names.
+    /// Like `attribute`, using `users` to look up grantees and names.
     pub(in crate::token) fn attribute_by(
         &self,
         access: Access<'_>,
@@ -191,9 +190,9 @@ impl Token {
     }
 }
 
-/// Writes a version of a record. Whoever opens the token's file can read a public object. A private one is encrypted
-/// under a data key, which its owner and the users it is shared with can open. A new object belongs to the user who is
-/// logged in.
+/// Writes a revision of an object's record. A public object is readable by anyone who can open the token file. A
+/// private one is encrypted under a data key that is wrapped for its owner and each user it is shared with. A new
+/// object belongs to the logged-in user.
 pub fn write(
     change: &mut Change<'_>,
     login: &Arc<Login>,
@@ -204,7 +203,7 @@ pub fn write(
     write_under(change, login, header, object, holder_changes, false)
 }
 
-/// As `write`, under a data key that nobody had before. Owner and sharers stay.
+/// Like `write`, but with a fresh data key. Ownership and sharing are unchanged.
 pub fn reseal(change: &mut Change<'_>, login: &Arc<Login>, header: Header, object: &Object) -> Result<()> {
     write_under(change, login, header, object, &[], true)
 }
@@ -238,11 +237,11 @@ fn write_under(
     }
     wanted.insert(owner);
     let holders = public_keys(change, login, &before, wanted)?;
-    // A new key has no data key yet, and nobody lost it.
+    // A new key has no data key yet, and no revoked users.
     let wrapped = if is_new { None } else { change.load_key(id, login.user)? };
-    // What somebody gave the user stays such, whatever becomes of it.
+    // A key received from another user stays marked as received across rewrites.
     let was_given = wrapped.as_ref().is_some_and(|wrapped| !user_keys::is_own(wrapped));
-    // A data key that only opens with this user's earlier keys is replaced.
+    // Replace a data key that only this user's previous keys can unwrap.
     let present =
         wrapped.filter(|_| !fresh).map(|wrapped| login.keys.open_data_key(id, login.user, &wrapped));
     let lost = fresh
@@ -265,7 +264,7 @@ fn write_under(
     }
     header.owner = owner;
     change.put(header, BodyKey::Data(&data_key), &object.encode(), &terms)?;
-    // The old copies of a data key are removed like those of former holders, so that no bytes of them stay.
+    // Explicitly remove all copies of a replaced data key, as for revoked users, so that none of their bytes remain.
     for gone in before.iter().filter(|holder| lost || !holders.contains_key(holder)) {
         change.remove_key(id, *gone)?;
     }
@@ -286,8 +285,8 @@ fn write_under(
     Ok(())
 }
 
-/// Destroys a user's private objects, and takes away what others share with the user: the owners' next changes of those
-/// objects come under a data key that this user never had. Answers which objects were destroyed.
+/// Destroys a user's private objects and revokes the user's access to shared ones, which get a new data key on their
+/// owner's next write. Returns the ids of the destroyed objects.
 pub fn take_all(change: &mut Change<'_>, user: Id) -> Result<Vec<Id>> {
     let owned: Vec<Id> = change.owned(user)?.into_iter().map(|header| header.id).collect();
     owned.iter().try_for_each(|id| change.remove(Kind::Object, *id))?;
@@ -300,8 +299,8 @@ pub fn take_all(change: &mut Change<'_>, user: Id) -> Result<Vec<Id>> {
     Ok(owned)
 }
 
-/// How well an object is protected, as a number. These attributes can only get stricter, so the number never falls. If
-/// two hosts changed an object independently, the stricter version stays.
+/// Encodes an object's protection attributes as a number. They can only become stricter, so the number never decreases.
+/// If two hosts change an object concurrently, the stricter revision wins the conflict.
 fn strictness(object: &Object) -> u32 {
     let rules = [
         (CKA_SENSITIVE, true),
@@ -310,7 +309,7 @@ fn strictness(object: &Object) -> u32 {
         (CKA_MODIFIABLE, false),
         (CKA_COPYABLE, false),
         (CKA_DESTROYABLE, false),
-        // A version that a rotation replaced stays replaced, whatever was done to it on another host meanwhile.
+        // The highest bit: a retired version stays retired, whatever another host did to it concurrently.
         (CKA_STRONGROOM_RETIRED, true),
     ];
     rules.iter().rev().fold(0, |bits, (kind, strict)| bits << 1 | u32::from(object.flag(*kind) == *strict))
@@ -321,8 +320,8 @@ pub fn is_retired(header: &Header) -> bool {
     header.strictness() & 1 << 6 != 0
 }
 
-/// Writes the next version of a public object on behalf of an officer. In a cluster it wins over the present version even if
-/// it is less strict.
+/// Writes the next revision of a public object on behalf of an officer. In a cluster it wins against the current
+/// revision even if it is less strict.
 pub fn rewrite_public(change: &mut Change<'_>, id: Id, object: &Object) -> Result<()> {
     let before = change.load(Kind::Object, id)?.ok_or(Error::GeneralError)?.header;
     let mut header = Header { version: before.version + 1, ..before };
@@ -334,14 +333,14 @@ pub fn rewrite_public(change: &mut Change<'_>, id: Id, object: &Object) -> Resul
     }
 }
 
-/// Records that a user gets or loses an object.
+/// Writes the audit entry for a user gaining or losing access to an object.
 fn record(change: &mut Change<'_>, login: &Arc<Login>, event: Event, object: Id, user: Id) -> Result<()> {
     let person = change.user(user)?.map(|user| user.person());
     let gone = || Person { id: user.to_string(), ..Person::default() };
     change.audit(Some(login), Note::of(event).object(object).user(person.unwrap_or_else(gone)))
 }
 
-/// The owner and the holders after the changes.
+/// Returns the owner and the grantees after applying the changes.
 fn wanted(
     login: &Login,
     header: &Header,
@@ -364,8 +363,8 @@ fn wanted(
     (owner, wanted)
 }
 
-/// The holders with their public keys. `AttributeValueInvalid` when someone who is to get the key was deleted
-/// meanwhile. Deleted users who had the key are left out.
+/// Looks up the grantees' public keys. Fails with `AttributeValueInvalid` if a new grantee has been deleted in the
+/// meantime. Existing grantees who were deleted are skipped.
 fn public_keys(
     change: &mut Change<'_>,
     login: &Login,
@@ -374,7 +373,7 @@ fn public_keys(
 ) -> Result<BTreeMap<Id, [u8; 32]>> {
     let mut holders = BTreeMap::new();
     for holder in wanted {
-        // The record of the user who writes was checked already: see `still_good`.
+        // The writing user's record was already checked: see `still_good`.
         let public = match holder == login.user {
             true => Some(login.keys.public),
             false => change.user(holder)?.map(|user| user.public),

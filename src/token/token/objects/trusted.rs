@@ -1,12 +1,12 @@
-//! CKA_TRUSTED for a private key, which an officer does not see and names by its id.
+//! Lets an officer set CKA_TRUSTED on a private (CKA_PRIVATE) key, which the officer cannot see and identifies by id.
 //!
-//! Only its holders can open a private key's record. So the officer's decision lies beside it, as a term of the blind
-//! index, and is authenticated with it. Whoever opens the key reads CKA_TRUSTED accordingly, and the next version that
-//! a holder writes contains it.
+//! Only grantees can decrypt such a key's record. The officer's decision is therefore stored next to it, as an
+//! authenticated term in the blind index. It is applied to CKA_TRUSTED whenever the key is read, and becomes part of
+//! the record when a grantee next writes it.
 //!
-//! Officers cannot judge what they cannot see. So their trust counts only for a key that was made here, and that nobody
-//! can ever have read or exported. (An officer makes or trusts a key that is known elsewhere on purpose as a public
-//! object.)
+//! Officers cannot vet a key that they cannot see, so this trust only takes effect for a key that was generated in the
+//! token and was never extractable. To trust a key that is deliberately known elsewhere, an officer uses a public
+//! object.
 
 use crate::audit::{Event, Note};
 use crate::store::{BodyKey, Change, Header, Kind, ReadRecords, Term};
@@ -21,17 +21,17 @@ use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 use strongroom_model::object::{Object, Value};
 
-/// An officer's decision, in the scope of the key's owner.
+/// The index term that records an officer's decision, in the scope of the key's owner.
 pub fn term(trusted: bool) -> Term {
     (CKA_TRUSTED, vec![u8::from(trusted)])
 }
 
-/// Whether an officer's trust in this object lies beside its record.
+/// Returns whether this object's trust is stored as an index term.
 fn concerns(header: &Header, object: &Object) -> bool {
     header.owner != Id::NONE && object.class() == CKO_SECRET_KEY && object.flag(CKA_WRAP)
 }
 
-/// An object with CKA_TRUSTED as an officer decided. `has`: whether this term is in the owner's scope.
+/// Sets CKA_TRUSTED according to the officer's decision. `has` tests for a term in the owner's scope.
 fn as_decided(mut object: Object, has: impl Fn(&Term) -> Result<bool>) -> Result<Object> {
     if has(&term(false))? {
         object.set(CKA_TRUSTED, Value::Bool(false));
@@ -41,17 +41,19 @@ fn as_decided(mut object: Object, has: impl Fn(&Term) -> Result<bool>) -> Result
     Ok(object)
 }
 
-/// An object as it was read, with CKA_TRUSTED as an officer decided. `has` looks up a term in the scope of the owner.
+/// Applies the officer's trust decision, if any, to an object that was just read. `has` tests for a term in the owner's
+/// scope.
 pub fn seen_by(header: &Header, object: Object, has: impl Fn(&Term) -> Result<bool>) -> Result<Object> {
     if concerns(header, &object) { as_decided(object, has) } else { Ok(object) }
 }
 
-/// An object as it was read, with CKA_TRUSTED as an officer decided.
+/// Applies the officer's trust decision, if any, to an object that was just read.
 pub fn seen(records: &impl ReadRecords, header: &Header, object: Object) -> Result<Object> {
     seen_by(header, object, |term| records.has_term(header.id, header.owner, term))
 }
 
-/// An officer's distrust goes on for an object that comes from elsewhere, whatever its record says.
+/// Withdraws trust from an imported or restored object, whatever its record says, so that an officer's earlier
+/// withdrawal still applies.
 pub fn distrust(change: &mut Change<'_>, id: Id, owner: Id) -> Result<()> {
     if owner == Id::NONE {
         let record = change.load(Kind::Object, id)?.ok_or(Error::GeneralError)?;
@@ -67,8 +69,8 @@ pub fn distrust(change: &mut Change<'_>, id: Id, owner: Id) -> Result<()> {
 }
 
 impl Token {
-    /// An officer trusts a secret key by its id, or ends that trust. `ArgumentsBad`: there is no private secret key
-    /// with this id. Officers see other objects, and change CKA_TRUSTED there like any attribute.
+    /// Lets an officer grant or withdraw trust in a private secret key, by id. Fails with `ArgumentsBad` if there is no
+    /// such key. Officers can see other objects, and set CKA_TRUSTED on them like any attribute.
     pub fn trust(&self, access: Access<'_>, id: Id, trusted: bool) -> Result<()> {
         let login = access.login.ok_or(Error::UserNotLoggedIn)?;
         let nothing = || Error::ArgumentsBad.because(format_args!("there is no private secret key {id}"));

@@ -1,7 +1,8 @@
-//! The versions of a key, and what belongs to it: its public halves and certificates.
+//! Looks up the versions of a key, and its related public keys and certificates.
 //!
-//! A key is a *family*: the version in its place, earlier ones, and perhaps one that waits ([`Token::family`]). What is
-//! done to the version in its place is meant for all of them. What is done to another one is meant for that one alone.
+//! A key's *family* consists of its active version, its retired versions, and possibly a pending one
+//! ([`Token::family`]). A change to the active version applies to the whole family. A change to any other version
+//! applies only to that version.
 
 use crate::token::policy::{self, Operation};
 use crate::token::records::object::Opened;
@@ -13,24 +14,26 @@ use strongroom_model::object::attribute::CKA_STRONGROOM_SERIES;
 use strongroom_model::object::{Object, Template, Value, version};
 use strongroom_model::token::Handle;
 
-/// Finds the certificates of a key, whatever their CKA_ID. `None` for a key without CKA_PUBLIC_KEY_INFO.
+/// Returns a search template for a key's certificates, regardless of CKA_ID. Returns `None` if the key has no
+/// CKA_PUBLIC_KEY_INFO.
 pub(super) fn certificates_of(key: &Key) -> Option<Template> {
     let info = key.object().bytes(CKA_PUBLIC_KEY_INFO).to_vec();
     let terms = [(CKA_CLASS, Value::Ulong(CKO_CERTIFICATE)), (CKA_TOKEN, Value::Bool(true))];
     (!info.is_empty()).then(|| [&terms[..], &[(CKA_PUBLIC_KEY_INFO, Value::Bytes(info))]].concat())
 }
 
-/// Whether an earlier version is still in the place that a key is to take.
+/// Returns whether `earlier` is an older version that is not yet retired, which makes `key` pending.
 fn waits_behind(key: &Object, earlier: &Object) -> bool {
     !version::is_retired(earlier) && version::number(earlier) < version::number(key)
 }
 
 impl Token {
-    /// All versions of a key that are still there and that the caller sees, the first one first.
+    /// Returns all existing versions of a key that the caller can see, oldest first.
     pub(in crate::token) fn family(&self, access: Access<'_>, object: &Object) -> Result<Vec<Opened>> {
         let (series, class) = (version::series(object), (CKA_CLASS, Value::Ulong(object.class())));
         let mut family: Vec<Opened> = Vec::new();
-        // The first version has a series only since there is another one. One that comes back from a backup has none.
+        // The first version only gets a series attribute when it is rotated, so one restored from a backup may have
+        // none.
         for kind in [CKA_STRONGROOM_SERIES, CKA_UNIQUE_ID] {
             for handle in self.find(access, &vec![(kind, Value::Bytes(series.clone())), class.clone()])? {
                 let found = self.resolve(access, handle)?.0;
@@ -49,7 +52,7 @@ impl Token {
         Ok(family)
     }
 
-    /// All versions of a key that are still there, the first one first.
+    /// Returns handles to all existing versions of a key, oldest first.
     pub fn versions(&self, access: Access<'_>, key: Handle) -> Result<Vec<Handle>> {
         let (found, known) = self.resolve(access, key)?;
         match found {
@@ -60,7 +63,7 @@ impl Token {
         }
     }
 
-    /// Whether a change of this version is meant for the whole key.
+    /// Returns whether a change to this version applies to all versions of the key.
     pub(super) fn means_all(&self, access: Access<'_>, found: &Opened) -> Result<bool> {
         if !version::is_versioned(found.key.object()) || self.index.read().is_single(access.session) {
             return Ok(false);
@@ -80,7 +83,7 @@ impl Token {
         Ok(others)
     }
 
-    /// The versions of a key that a change of this one is meant for, the first one first.
+    /// Returns the versions affected by a change to this one, oldest first.
     pub fn meant_versions(&self, access: Access<'_>, key: Handle) -> Result<Vec<Handle>> {
         let (found, _) = self.resolve(access, key)?;
         let Some(found) = found else { return Ok(vec![key]) };
@@ -91,7 +94,7 @@ impl Token {
         Ok(family.iter().map(|one| self.handle_of(one)).collect())
     }
 
-    /// The later versions of a key that are not retired, the newest last. They wait for its place.
+    /// Returns a key's pending versions, newest last: those that are later and not retired.
     pub(super) fn later(&self, access: Access<'_>, object: &Object) -> Result<Vec<Opened>> {
         let mut later = self.own_family(access, object)?;
         later.retain(|one| {
@@ -101,14 +104,14 @@ impl Token {
         Ok(later)
     }
 
-    /// The version that waits to take the place of a key.
+    /// Returns the pending version that will replace this key, if any.
     pub fn successor(&self, access: Access<'_>, key: Handle) -> Result<Option<Handle>> {
         let (_, key) = self.resolve(access, key)?;
         let next = self.later(access, key.object())?.pop();
         Ok(next.filter(|_| !version::is_retired(key.object())).map(|next| self.handle_of(&next)))
     }
 
-    /// The key whose place this one waits to take.
+    /// Returns the key that this pending version will replace, if any.
     pub fn predecessor(&self, access: Access<'_>, key: Handle) -> Result<Option<Handle>> {
         let (_, key) = self.resolve(access, key)?;
         if version::is_retired(key.object()) {
@@ -118,7 +121,7 @@ impl Token {
         Ok(self.own_family(access, key.object())?.iter().rfind(before).map(|one| self.handle_of(one)))
     }
 
-    /// Whether a key waits to take the place of another one, whoever owns them.
+    /// Returns whether a key is pending behind another visible version, whoever owns them.
     pub(super) fn waits(&self, access: Access<'_>, key: &Key) -> Result<bool> {
         let family = self.family(access, key.object())?;
         Ok(!version::is_retired(key.object())
@@ -129,8 +132,8 @@ impl Token {
         self.index.write().handle(opened.header.id)
     }
 
-    /// The public keys of a private key that belong to the caller, retired ones included; the one with the same CKA_ID
-    /// comes first. Public keys that other users made of it stay as they are.
+    /// Returns the caller's public key objects for a private key, including retired ones. One with the same CKA_ID
+    /// comes first. Other users' public key objects are not included.
     pub(super) fn all_public_halves(&self, access: Access<'_>, private: &Key) -> Result<Vec<Opened>> {
         let object = private.object();
         let value = version::shared_value(private.key_type());
@@ -150,7 +153,7 @@ impl Token {
         Ok(halves)
     }
 
-    /// The public halves of a private key that belong to the caller.
+    /// Returns handles to the caller's public key objects for a private key.
     pub fn public_halves_of(&self, access: Access<'_>, key: Handle) -> Result<Vec<Handle>> {
         let (_, key) = self.resolve(access, key)?;
         if key.class() != CKO_PRIVATE_KEY {
@@ -160,7 +163,7 @@ impl Token {
         Ok(halves.iter().map(|half| self.handle_of(half)).collect())
     }
 
-    /// The objects that match and that the caller may replace.
+    /// Returns the matching objects that the caller may rotate.
     fn own(&self, access: Access<'_>, template: &Template) -> Result<Vec<Opened>> {
         let mut own = Vec::new();
         for handle in self.find(access, template)? {
@@ -172,7 +175,7 @@ impl Token {
         Ok(own)
     }
 
-    /// The certificates of a private key, whoever brought them: a certificate follows its key.
+    /// Returns a private key's certificates, regardless of who imported them.
     pub(super) fn certificates(&self, access: Access<'_>, private: &Key) -> Result<Vec<Opened>> {
         let Some(wanted) = certificates_of(private) else { return Ok(Vec::new()) };
         let found = self.find(access, &wanted)?;
@@ -180,7 +183,7 @@ impl Token {
         opened.filter_map(|one| one.map(|(found, _)| found).transpose()).collect()
     }
 
-    /// What goes with versions of a key when they are given away: the caller's public halves and certificates.
+    /// Returns the caller's public keys and certificates, which are transferred along with these key versions.
     pub(super) fn belongings<'a>(
         &self,
         access: Access<'_>,

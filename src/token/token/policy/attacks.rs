@@ -1,9 +1,9 @@
-//! The rules that keep a program from turning the interface against the keys behind it. There is one function for each
-//! moment at which a rule applies. docs/reference/attacks.md names the published attacks. The switches of `[slot.allow]` loosen
-//! the rules one by one.
+//! Key-protection rules that block known attacks on the PKCS#11 API, such as wrap-then-decrypt. There is one function
+//! for each point at which rules apply. docs/reference/attacks.md lists the published attacks. The switches in
+//! `[slot.allow]` relax the rules individually.
 //!
-//! Nothing here asks who the caller is: the attacker is a program with a valid user's password. To add a rule: a row in
-//! `rule.rs`, a switch in `config/allow.rs` if it needs one of its own, and a line in the function for its moment.
+//! These rules ignore who the caller is: the attacker is assumed to have a valid user's password. To add a rule, add a
+//! row in `rule.rs`, a switch in `config/allow.rs` if it needs a new one, and a check in the appropriate function.
 
 mod derivation;
 mod rule;
@@ -26,23 +26,22 @@ use strongroom_model::mechanism::{Key, Mechanism, weakness};
 use strongroom_model::object::template::merge;
 use strongroom_model::object::{AttributeType, Object, Template, Value, rules};
 
-/// The uses that manage keys.
+/// The key-management usages.
 const KEY_USES: [AttributeType; 2] = [CKA_WRAP, CKA_UNWRAP];
-/// The uses that work on data. Signing is one of them: AES-GMAC under a nonce of the caller's choice reveals what the
-/// cipher makes of any block.
+/// The data usages. Signing is one, because AES-GMAC with a caller-chosen nonce reveals the encryption of any block.
 const DATA_USES: [AttributeType; 4] = [CKA_ENCRYPT, CKA_DECRYPT, CKA_SIGN, CKA_VERIFY];
 
-/// An error that names the switch which would allow the call.
+/// Fails with an error whose message names the switch that would allow the call.
 fn refused(switch: Switch, error: Error, what: impl std::fmt::Display) -> Result<()> {
     Err(error.because(format_args!("{what} (`{} = true` in [slot.allow] lets it)", switch.name())))
 }
 
-/// The error for a broken rule, if this token keeps to the rule.
+/// Reports a violation of `rule`: fails if this token enforces it, and succeeds otherwise.
 fn unless(allowed: Allowed, rule: Rule, error: Error, what: impl std::fmt::Display) -> Result<()> {
     if holds(allowed, rule) { refused(rule.switch(), error, what) } else { Ok(()) }
 }
 
-/// What the rules ask of a new object, or of a key, which answers faster.
+/// The attributes that the rules read. Implemented for a new `Object`, and for `Key`, whose lookups are faster.
 pub trait Attributes {
     fn class(&self) -> u64;
     fn key_type(&self) -> Option<u64>;
@@ -71,18 +70,19 @@ fn has_any(object: &impl Attributes, uses: &[AttributeType]) -> bool {
     uses.iter().any(|usage| object.flag(*usage))
 }
 
-/// Whether there are mechanisms by which such a key encrypts or wraps. There are none for secrets that serve MACs and
-/// derivations, whatever uses a program asks for (pkcs11-tool asks for all uses of what ECDH yields).
+/// Returns whether any mechanism encrypts or wraps with this key type. None does for MAC and derivation secrets,
+/// whatever usages they have (pkcs11-tool requests every usage for an ECDH result).
 fn has_ciphers(object: &impl Attributes) -> bool {
     !object.key_type().is_some_and(|kind| {
         matches!(kind, CKK_GENERIC_SECRET | CKK_HKDF) || rules::HMAC_KEY_TYPES.contains(&kind)
     })
 }
 
-/// Whether a secret key has uses for keys and uses for data. Such a key may exist, because Java and Vault ask for all
-/// uses at once. It works on data, and wraps only what can be read anyway. The rule leaves out key pairs. A public half
-/// does what anybody can do outside, and wraps nothing sensitive unless it is trusted. OpenSSL's provider and NSS ask
-/// for all uses of a private one.
+/// Returns whether a secret key has both key-management and data usages. Such keys are allowed, because Java and Vault
+/// request every usage at once; they work on data, but can only wrap keys that are readable anyway.
+///
+/// Key pairs are exempt. A public key does nothing that cannot be done outside the token, and wraps sensitive keys only
+/// if it is trusted. OpenSSL's provider and NSS request every usage for a private key.
 fn mixes_uses(object: &impl Attributes) -> bool {
     object.class() == CKO_SECRET_KEY
         && has_ciphers(object)
@@ -90,28 +90,28 @@ fn mixes_uses(object: &impl Attributes) -> bool {
         && has_any(object, &DATA_USES)
 }
 
-/// Whether other keys are only as secret as this one: if it comes back with another use, that reveals what it wrapped
-/// or derived.
+/// Returns whether the secrecy of other keys depends on this one. If it were re-imported with a different usage, it
+/// could reveal what it wrapped or derived.
 fn guards_keys(object: &impl Attributes) -> bool {
     has_ciphers(object) && has_any(object, &KEY_USES)
         || object.class() == CKO_SECRET_KEY && object.flag(CKA_DERIVE)
 }
 
-/// Whether other uses of a secret key reveal what its cipher or its HMAC makes of given data. CKA_VERIFY is enough,
-/// because a program can guess MACs of one byte.
+/// Returns whether a secret key's usages give the caller an oracle for its cipher or HMAC on chosen data. CKA_VERIFY is
+/// enough, because one-byte MACs can be guessed.
 fn is_betrayed(object: &impl Attributes) -> bool {
     object.class() == CKO_SECRET_KEY
         && (has_any(object, &[CKA_SIGN, CKA_VERIFY])
             || has_ciphers(object) && (has_any(object, &KEY_USES) || has_any(object, &DATA_USES)))
 }
 
-/// Whether a key was made here, and nobody can ever have read or exported it. A key that is not extractable cannot be
-/// read either, whatever CKA_SENSITIVE says (pkcs11-tool sets it to false).
+/// Returns whether a key was generated in the token and was never extractable, so that nobody can know its value. A
+/// non-extractable key is unreadable whatever CKA_SENSITIVE says (pkcs11-tool sets it to false).
 pub fn is_known_to_nobody(object: &impl Attributes) -> bool {
     object.flag(CKA_LOCAL) && object.flag(CKA_NEVER_EXTRACTABLE)
 }
 
-/// Whether a new object may exist, whatever call makes it.
+/// Checks the rules that apply to every new object, however it is created.
 pub fn may_exist(allowed: Allowed, object: &Object) -> Result<()> {
     if allowed.is_approved_only() {
         approval::object(object).map_err(Unapproved::refused)?;
@@ -119,7 +119,7 @@ pub fn may_exist(allowed: Allowed, object: &Object) -> Result<()> {
     if object.key_type() == Some(CKK_DES3) && !allowed.has(Switch::TripleDes) {
         refused(Switch::TripleDes, Error::AttributeValueInvalid, "triple DES keys are not taken")?;
     }
-    // Old signatures are verified with the keys of their time, weak ones included.
+    // Weak public keys are allowed, because old signatures must remain verifiable.
     let verifies_only = object.class() == CKO_PUBLIC_KEY && !object.flag(CKA_WRAP);
     match weakness::of(object).filter(|_| !verifies_only && !allowed.has(Switch::WeakRsaKeys)) {
         Some(what) => refused(Switch::WeakRsaKeys, Error::AttributeValueInvalid, what),
@@ -127,15 +127,14 @@ pub fn may_exist(allowed: Allowed, object: &Object) -> Result<()> {
     }
 }
 
-/// Whether an object may be changed, or copied, into this one. Uses that do not go together must not follow one another
-/// either.
+/// Checks that an object may be changed or copied from `before` to `after`. Usages that must not be combined must not
+/// be held one after the other either.
 pub fn may_become(allowed: Allowed, before: &Object, after: &Object) -> Result<()> {
     let unless = |rule, what| unless(allowed, rule, Error::AttributeReadOnly, what);
     let gets = |usage: &AttributeType| after.flag(*usage) && !before.flag(*usage);
     let signs = |object: &Object| has_any(object, &[CKA_SIGN, CKA_SIGN_RECOVER]);
     let new = match before.class() {
-        // CKM_RSA_X_509 signs by decrypting. A private key that may agree on keys opens what was wrapped under its
-        // public half.
+        // CKM_RSA_X_509 signing is raw decryption, and key agreement can decrypt what was wrapped under the public key.
         CKO_PRIVATE_KEY => gets(&CKA_DERIVE) || gets(&CKA_DECRYPT) || signs(after) && !signs(before),
         CKO_SECRET_KEY => {
             let works = !has_any(before, &DATA_USES) && has_any(after, &DATA_USES);
@@ -164,7 +163,7 @@ pub fn may_become(allowed: Allowed, before: &Object, after: &Object) -> Result<(
     Ok(())
 }
 
-/// What the owner of a key demands of other keys by one of its templates, such as CKA_WRAP_TEMPLATE.
+/// Returns one of a key's template attributes, such as CKA_WRAP_TEMPLATE, by which its owner constrains other keys.
 pub fn imposed(key: &Key, kind: AttributeType) -> Option<&Template> {
     match key.object().get(kind) {
         Some(Value::Template(template)) => Some(template),
@@ -172,7 +171,7 @@ pub fn imposed(key: &Key, kind: AttributeType) -> Option<&Template> {
     }
 }
 
-/// A template, completed by what an attribute of `key` demands of keys that come from it.
+/// Merges the template attribute `kind` of `key`, if set, into the template for a new key.
 pub fn bound(key: &Key, kind: AttributeType, template: Template) -> Result<Template> {
     match imposed(key, kind) {
         Some(imposed) => merge(template, imposed),
@@ -180,7 +179,8 @@ pub fn bound(key: &Key, kind: AttributeType, template: Template) -> Result<Templ
     }
 }
 
-/// Whether a key has a use (a CKA_ flag, or 0 for none), and may do this by this mechanism.
+/// Checks that a key's type, usage flag and allowed mechanisms permit this use. `usage` is a CKA_ flag, or 0 if none is
+/// needed.
 pub fn may_use(key: &Key, mechanism: &Mechanism, usage: AttributeType) -> Result<()> {
     if !key.key_type().is_some_and(|key_type| mechanism.keys.contains(&key_type)) {
         return Err(Error::KeyTypeInconsistent);

@@ -1,5 +1,5 @@
-//! What headers and the blind index tell about private keys that the caller cannot decrypt: for officers, and for
-//! `doctor`, which does not log in.
+//! Inspects private keys that the caller cannot decrypt, using only record headers and the blind index. This serves
+//! officers, and `doctor`, which does not log in.
 
 use crate::store::{Header, Kind, ReadRecords, RecordRow, Store};
 use crate::token::objects::certified_rotation::public_value;
@@ -20,10 +20,10 @@ pub(in crate::token) fn is_retired(header: &Header) -> bool {
     header.strictness() & RETIRED != 0
 }
 
-/// The headers of an owner's versions of a key, in no order. `series`: the id of the first version.
+/// Returns the headers of one owner's versions of a key, unordered. `series` is the id of the first version.
 pub(in crate::token) fn family_headers(store: &Store, owner: Id, series: Id) -> Result<Vec<Header>> {
     let mut ids = store.ids(Kind::Object, &[owner], &[series_term(series)])?;
-    // A first version from a backup that was made before its rotation is in no series.
+    // A first version restored from a backup that predates its rotation has no series term.
     if !ids.contains(&series) {
         ids.insert(0, series);
     }
@@ -31,8 +31,8 @@ pub(in crate::token) fn family_headers(store: &Store, owner: Id, series: Id) -> 
     records.map(|record| record.map(|record| record.header)).collect()
 }
 
-/// The id of the first version of a record's key. `None`: the key was never rotated, or its first version is gone and
-/// no restrictions name it.
+/// Returns the id of the first version of a record's key. Returns `None` if the key was never rotated, or if its first
+/// version is gone and no restrictions record names it.
 pub(in crate::token) fn series_of(store: &Store, row: &RecordRow) -> Result<Option<Id>> {
     let owner = row.record.header.owner;
     let candidates = store.ids(Kind::Object, &[owner], &[])?.into_iter();
@@ -47,7 +47,7 @@ pub(in crate::token) struct PrivateKey {
 }
 
 impl Token {
-    /// `None` if there is no private key with this id.
+    /// Loads a private key's record. Returns `None` if there is no private key with this id.
     pub(in crate::token) fn private_key(
         &self,
         store: &Store,
@@ -88,8 +88,8 @@ impl PrivateKey {
         self.opened.as_ref().map_or(by_header, |opened| version::is_retired(opened.key.object()))
     }
 
-    /// Whether a certificate or a public key belongs to this key. The blind index has no public value of post-quantum
-    /// keys: unless such a key is decrypted, its CKA_ID decides.
+    /// Returns whether a certificate or public key belongs to this key. The blind index has no public value for
+    /// post-quantum keys, so unless such a key is decrypted, CKA_ID is compared instead.
     pub fn has_public_key_of(&self, store: &Store, object: &Object) -> bool {
         match (public_value(object), &self.opened) {
             (Some(value), _) => self.is_indexed_under(store, value),

@@ -1,6 +1,7 @@
-//! Rotates a key whose active version was deleted, so that only retired versions are left.
+//! Rotates a key whose active version was deleted, leaving only retired versions.
 //!
-//! The retired version never works again. It only serves as the pattern for a new version, which is active at once.
+//! The retired version is never reactivated. It only serves as the prototype for a new version, which is active
+//! immediately.
 
 use super::{Begins, Step, day, follow, next_pair, next_secret, replace};
 use crate::audit::{Event, Note};
@@ -17,11 +18,12 @@ use strongroom_model::object::restrictions::Restrictions;
 use strongroom_model::object::{Object, Value, version};
 use strongroom_model::token::Rotated;
 
-/// Each use that retirement removes from a secret or public key, and the remaining use that reveals it.
+/// Pairs of a usage that retirement removes from a secret or public key, and the remaining usage from which it can be
+/// inferred.
 const COUNTERPARTS: [(u64, u64); 3] =
     [(CKA_ENCRYPT, CKA_DECRYPT), (CKA_WRAP, CKA_UNWRAP), (CKA_SIGN, CKA_VERIFY)];
 
-/// A retired key with its former names, and without the end of its grace period.
+/// Builds a prototype from a retired key, by restoring its former names and clearing the end date of its grace period.
 fn pattern(retired: &Object) -> Object {
     let mut key = retired.clone();
     let suffix = format!(".v{}", version::number(retired));
@@ -36,15 +38,15 @@ fn pattern(retired: &Object) -> Object {
     key
 }
 
-/// The key's label, if this is the label of a pending version: `KEY.next` or `KEY.next-N`.
+/// Strips the suffix from a pending version's label (`KEY.next` or `KEY.next-N`). Returns `None` for other labels.
 fn label_before_pending(label: &[u8]) -> Option<&[u8]> {
     let digits = label.iter().rev().take_while(|byte| byte.is_ascii_digit()).count();
     let suffix: &[u8] = if digits == 0 { b".next" } else { b".next-" };
     label[..label.len() - digits].strip_suffix(suffix).filter(|label| !label.is_empty())
 }
 
-/// Gives the pattern of a version that was retired while pending the key's names. The CKA_ID comes from the newest version in
-/// `family` that was active.
+/// If the prototype comes from a version that was retired while pending, gives it the key's real names. The CKA_ID
+/// comes from the newest version in `family` that was active.
 fn take_key_names(key: &mut Object, family: &[Opened]) {
     let Some(label) = label_before_pending(key.bytes(CKA_LABEL)).map(<[u8]>::to_vec) else { return };
     key.set(CKA_LABEL, Value::Bytes(label));
@@ -54,7 +56,8 @@ fn take_key_names(key: &mut Object, family: &[Opened]) {
     }
 }
 
-/// Gives the patterns the uses that retirement removed. Those are not stored, so they are inferred from the remaining ones.
+/// Gives the prototypes the usages that retirement removed. These are not stored, so they are inferred from the
+/// remaining ones.
 fn infer_uses(key: &mut Object, public: Option<&mut Object>) {
     let grant = |object: &mut Object, usage, is_implied: bool| {
         if is_implied {
@@ -83,7 +86,8 @@ fn infer_uses(key: &mut Object, public: Option<&mut Object>) {
 }
 
 impl Token {
-    /// `ActionProhibited` unless `newest` is the key's newest version, and the key has no active one.
+    /// Creates a new active version. Fails with `ActionProhibited` unless `newest` is the key's newest version and the
+    /// key has no active one.
     pub(super) fn rotate_without_active(
         &self,
         access: Access<'_>,
@@ -153,7 +157,8 @@ impl Token {
         Ok(())
     }
 
-    /// The public keys and certificates that the deleted versions left under the key's names. `key` and `public`: the patterns.
+    /// Returns the public keys and certificates that deleted versions left behind under the key's names. `key` and
+    /// `public` are the prototypes.
     fn orphans(&self, access: Access<'_>, key: &Object, public: Option<&Object>) -> Result<Vec<Opened>> {
         let with_id = |class| -> Result<Vec<Opened>> {
             let id = key.bytes(CKA_ID);

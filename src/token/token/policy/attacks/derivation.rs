@@ -1,4 +1,4 @@
-//! The rules for keys that are derived. None of them applies to a base key that can be read anyway.
+//! Key-protection rules for key derivation. None of them applies to a base key whose value is readable anyway.
 
 use super::{DATA_USES, KEY_USES, Rule, holds, is_betrayed, leaves, strict, unless};
 use cryptoki_sys::*;
@@ -7,9 +7,9 @@ use strongroom_model::config::Allowed;
 use strongroom_model::mechanism::{self, Key, Mechanism, Shape, tls12};
 use strongroom_model::object::{Template, Value};
 
-/// The template of a key to derive. If the value of the secret base key is hidden, so is that of the new one. If the
-/// base key never leaves, or only under trusted keys, the new one leaves only under trusted keys. A key that two
-/// parties agree on is new, and is under none of these rules.
+/// Adds the required protection to a derived key's template. If the secret base key's value is hidden, the new key is
+/// sensitive. If the base key is not extractable, or only under trusted keys, the new key can be wrapped only under
+/// trusted keys. These rules do not apply to key agreement, which yields a new secret.
 pub fn derived(allowed: Allowed, base: &Key, template: Template) -> Result<Template> {
     let from = base.object();
     if from.class() != CKO_SECRET_KEY {
@@ -26,8 +26,9 @@ pub fn derived(allowed: Allowed, base: &Key, template: Template) -> Result<Templ
     strict(template, &imposed)
 }
 
-/// The template of a key that is a step on the way to others: the result of HKDF's first half, or the digest that HMAC
-/// takes in place of a long key. It may only derive. Any other use would reveal what its base key derives in one call.
+/// Restricts the template of an intermediate key: the output of HKDF-Extract, or the digest that HMAC substitutes for a
+/// long key. Such a key may only derive, because any other usage would reveal what its base key derives in a single
+/// call.
 pub fn step(allowed: Allowed, base: &Key, template: Template) -> Result<Template> {
     if !base.object().is_hidden() {
         return Ok(template);
@@ -42,15 +43,15 @@ pub fn step(allowed: Allowed, base: &Key, template: Template) -> Result<Template
     strict(template, &imposed)
 }
 
-/// In bytes. A shorter key than this (112 bits) can be guessed, and CKA_CHECK_VALUE confirms the guess.
+/// Minimum length in bytes (112 bits). A shorter key can be brute-forced, with CKA_CHECK_VALUE confirming the guess.
 const SHORTEST: usize = 14;
 
-/// Whether a key of this length, in bytes, may be derived from `source`. It must be a multiple of `unit`; `None` is as
-/// long as the mechanism yields.
+/// Checks that a key of `length` bytes may be derived from `source`. The length must be a multiple of `unit`; `None`
+/// means the mechanism's full output.
 ///
-/// A short output is the beginning of a long one, so short keys would reveal a long one byte by byte. Two keys whose
-/// lengths differ by one byte would do so, too: a program derives once more from the longer one, and compares that with
-/// what the shorter one and a guessed byte give.
+/// A short output is a prefix of a long one, so short keys would reveal a long key byte by byte. So would two keys
+/// whose lengths differ by one byte: the attacker derives again from the longer key, and compares the result with that
+/// from the shorter key plus a guessed byte.
 pub fn may_have_length(allowed: Allowed, source: &Key, length: Option<usize>, unit: usize) -> Result<()> {
     let hidden = source.class() == CKO_SECRET_KEY && source.object().is_hidden();
     if !hidden || length.is_none_or(|length| length >= SHORTEST && length.is_multiple_of(unit)) {
@@ -62,9 +63,10 @@ pub fn may_have_length(allowed: Allowed, source: &Key, length: Option<usize>, un
     unless(allowed, Rule::LongDerived, Error::KeySizeRange, what)
 }
 
-/// Whether this key's cipher or HMAC may derive keys: not if other uses of the key reveal the result.
+/// Checks that this key may key the cipher or HMAC of a derivation. It may not if its other usages would reveal the
+/// result.
 pub fn may_key(allowed: Allowed, key: &Key, mechanism: &Mechanism) -> Result<()> {
-    // TLS derives with other labels than its MACs have, so these MACs reveal nothing.
+    // TLS uses different labels for derivation and for MACs, so these MACs reveal nothing.
     let apart = |row: &Mechanism| row.params == Shape::TlsMac && tls12::derives(mechanism);
     let tells = |row: &Mechanism| row.cipher.is_some() || row.sign.is_some() && !apart(row);
     let told = || mechanism::all().any(|row| tells(row) && key.allows(row.id));
@@ -79,7 +81,7 @@ pub fn may_key(allowed: Allowed, key: &Key, mechanism: &Mechanism) -> Result<()>
     unless(allowed, Rule::RootOnlyDerives, Error::KeyFunctionNotPermitted, what)
 }
 
-/// Whether a data object, which is no secret, may be derived from this key.
+/// Checks that a data object, whose value is readable, may be derived from this key.
 pub fn may_derive_data(allowed: Allowed, source: &Key) -> Result<()> {
     if !source.object().is_hidden() {
         return Ok(());
@@ -88,7 +90,7 @@ pub fn may_derive_data(allowed: Allowed, source: &Key) -> Result<()> {
     unless(allowed, Rule::NoData, Error::KeyFunctionNotPermitted, what)
 }
 
-/// Whether a piece of this key may become a key, by a mechanism that is on even without the switch.
+/// Checks that part of this key may be copied into a new key, for a mechanism that is enabled by default.
 pub fn may_be_cut(allowed: Allowed, key: &Key, mechanism: &Mechanism) -> Result<()> {
     if !key.object().is_hidden() {
         return Ok(());

@@ -3,7 +3,7 @@
 use strongroom_model::config::Allowed;
 pub use strongroom_model::key_rule::Rule;
 
-/// Whether a token with these switches keeps to a rule.
+/// Returns whether a token with these switches enforces `rule`.
 pub(super) fn holds(allowed: Allowed, rule: Rule) -> bool {
     #[cfg(test)]
     ASKED.set(ASKED.get() | bit(rule));
@@ -16,7 +16,7 @@ pub(super) fn holds(allowed: Allowed, rule: Rule) -> bool {
 
 #[cfg(test)]
 thread_local! {
-    /// The rule that the search leaves out.
+    /// The rule that the attack search has disabled.
     pub static LEFT_OUT: std::cell::Cell<Option<Rule>> = const { std::cell::Cell::new(None) };
     /// A bit for each rule that was consulted.
     pub static ASKED: std::cell::Cell<u32> = const { std::cell::Cell::new(0) };

@@ -1,27 +1,27 @@
-//! A test that searches for everything that a program with a valid password can learn, by asking the module's own rules
-//! (`#[cfg(test)]`).
+//! An exhaustive search for API attacks, run as a test (`#[cfg(test)]`). It computes everything that an attacker with a
+//! valid password can learn, using the product's real key-protection rules.
 //!
-//! The rules look only at the keys that they are given, and a copy keeps the old handle. So what a program can reach
-//! only grows, and the search ends when nothing new follows. It needs no limit on the number of calls. `keys` has the
-//! keys and calls, `facts` what follows from what, `faults` what mechanisms reveal, `story` the calls that lead to a
-//! lost key.
+//! The rules depend only on the keys passed to them, and copying a key keeps the old handle. The attacker's knowledge
+//! therefore only grows, and the search runs to a fixed point with no bound on the number of calls. `keys` models keys
+//! and calls, `facts` the deductions, `leaks` what mechanisms reveal, and `trace` prints the calls of an attack.
 //!
-//! The search takes a key's uses as they are. About cryptography it only knows that a cipher hides what it wraps, and
-//! that signing reveals the MAC. For everything about a mechanism, it asks the table or calls the mechanism. To add a
-//! kind of key: `kinds`. To add a way to derive: `Way` and its calls in `keys`.
+//! Usage flags are taken at face value. The only cryptographic assumptions are that a cipher hides what it wraps, and
+//! that signing reveals the MAC. Everything about a mechanism comes from the mechanism table or from calling it. To add
+//! a kind of key, see `kinds`. To add a kind of derivation, see `Derivation` and its calls in `keys`.
 //!
-//! The coarse grid turns uses on in groups: 2 s of processor time without optimisation. The fine one has each use
-//! alone, each pair, one use of each group, and whole groups: 45 s. More uses at once can add nothing as long as each
-//! rule asks only whether a key has, or gets, any use of a group.
+//! The coarse grid enables usages in groups, and takes 2 s of CPU time unoptimised. The fine grid tries each usage
+//! alone, each pair, one usage from each group, and whole groups, and takes 45 s. Larger combinations add nothing as
+//! long as each rule only tests whether a key has or gains any usage of a group.
 //!
-//! The search leaves out what can let nothing in:
+//! The search omits what cannot enable an attack:
 //!
 //! * KEMs. Their keys neither wrap nor derive, and a test fails if that changes.
-//! * Users who share a key may do less with it than its owner. A test calls each derivation and fails if one copies its base key.
-//! * CKA_WRAP_TEMPLATE only refuses keys that would otherwise leave.
-//! * Other lists in CKA_ALLOWED_MECHANISMS than none, and HKDF alone. A list never changes, and the rules ask only whether it has a
-//!   mechanism that reveals what is derived.
-//! * Other lengths of derived keys than one that breaks each rule about lengths.
+//! * Shared keys, with which grantees may do less than the owner. A test calls each derivation and fails if one copies
+//!   its base key without counting as a copy.
+//! * CKA_WRAP_TEMPLATE, which only rejects keys that could otherwise be wrapped.
+//! * CKA_ALLOWED_MECHANISMS lists other than none and HKDF alone. A list never changes, and the rules only test whether
+//!   it includes a mechanism that reveals derived values.
+//! * Derived key lengths other than one that violates each length rule.
 
 mod answers;
 mod facts;
@@ -40,10 +40,10 @@ use kinds::Grid;
 use strongroom_model::config::{Allowed, Switch};
 use strongroom_model::mechanism::{self, Mechanism};
 
-/// The length in bits of keys that the attacker can find by trying: none, or all of 128 bits.
+/// The key sizes in bits that the attacker is assumed to brute-force: none, or up to 128.
 const POWERS: [u64; 2] = [0, 128];
 
-/// Searches until a key is lost or nothing new follows. Also answers the shortest way to a lost key.
+/// Searches until a key is compromised or a fixed point is reached. Also returns the shortest attack, if any.
 fn search(shapes: Shapes, power: u64, trusted: Trusted) -> (Search, Option<String>) {
     let mut search = Search::new(shapes, power, trusted);
     loop {
@@ -70,7 +70,7 @@ fn keeps_all(grid: Grid, powers: &[u64]) {
     }
 }
 
-/// The shortest way to a key that must stay secret, if there is one.
+/// Returns the shortest attack on a key that must stay secret, if there is one.
 fn attack(mut shapes: Shapes) -> (Shapes, Option<String>) {
     let mut story = login::around(shapes.allowed);
     for power in POWERS {
@@ -94,7 +94,8 @@ fn nobody_learns_a_key_by_any_single_use() {
     keeps_all(Grid::Fine, &POWERS);
 }
 
-/// All but two: weak RSA keys and triple DES are attacked by computations outside, which the search does not do.
+/// Two switches are exempt: weak RSA keys and triple DES are broken by offline computation, which the search does not
+/// model.
 #[test]
 #[ignore = "15 s without optimisation: ci/test"]
 fn each_switch_lets_in_an_attack() {
@@ -105,7 +106,7 @@ fn each_switch_lets_in_an_attack() {
     }
 }
 
-/// As if a new mechanism's row forgot which switch it needs.
+/// Simulates a new mechanism whose table row omits the switch that it requires.
 #[test]
 #[ignore = "2 s without optimisation: ci/test"]
 fn a_row_that_forgets_its_needs_lets_in_an_attack() {

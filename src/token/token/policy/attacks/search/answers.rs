@@ -1,6 +1,5 @@
-//! The answers of the rules, so that no question is asked twice. The searches of one test differ only in what the
-//! attacker can try, or in the one rule that is left out. If that rule had no part in an answer, the answer is the same
-//! without it.
+//! Memoises rule evaluations for the attack search. The searches in one test differ only in the attacker's brute-force
+//! strength, or in the one disabled rule. A result that never consulted that rule is valid without it too.
 //!
 //! Part of a test (`#[cfg(test)]`).
 
@@ -24,14 +23,14 @@ impl<Q: Copy + Eq + Hash, A: Clone> Answers<Q, A> {
         same.or_else(|| self.0.get(&(question, left_out))).map(|(answer, _)| answer.clone())
     }
 
-    /// Keeps an answer, with the rules that were consulted since [`begin`].
+    /// Stores a result, along with the rules consulted since [`begin_query`].
     pub fn keep(&mut self, question: Q, answer: A) -> A {
         self.0.insert((question, LEFT_OUT.get()), (answer.clone(), ASKED.get()));
         answer
     }
 }
 
-/// From here on, the rules that are consulted belong to the next answer.
+/// Starts tracking the rules consulted for the next result.
 pub fn begin() {
     ASKED.set(0);
 }

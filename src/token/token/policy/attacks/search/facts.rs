@@ -1,7 +1,7 @@
-//! What the attacker has: handles of keys, wrapped keys, and values. Each round adds all that follows from it by one
-//! call. The search ends when nothing new follows.
+//! The attacker's knowledge in the attack search: key handles, wrapped keys and key values. Each round adds everything
+//! reachable with one more call, until a fixed point.
 //!
-//! `wrapping` has what follows from wrapped keys. Part of a test (`#[cfg(test)]`).
+//! `wrapping` has the deductions about wrapped keys. Part of a test (`#[cfg(test)]`).
 
 mod wrapping;
 
@@ -16,10 +16,10 @@ use strongroom_model::mechanism::strength;
 use strongroom_model::object::Value;
 use strongroom_model::object::template::{self, Asker, Origin};
 
-/// Where a value comes from.
+/// The origin of a key value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Source {
-    /// Generated; the first handle has this shape.
+    /// Generated in the token, with a first handle of this shape.
     Born(usize),
     /// Chosen by the attacker.
     Own,
@@ -28,19 +28,19 @@ pub enum Source {
     Derived(usize, Way),
 }
 
-/// How a value was wrapped: the shapes of the wrapping handle and of the wrapped one. `None`: by a partner.
+/// How a value was wrapped: the shapes of the wrapping handle and of the wrapped one. `None` if a partner wrapped it.
 pub type Wrapped = Option<(usize, usize)>;
 
-/// How the attacker gets handles.
+/// How the attacker obtained a handle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Got {
     Generate,
     Create,
-    /// By changing or copying a handle that was there.
+    /// By modifying or copying an existing handle.
     Change,
-    /// Under this value, with its handle of this shape.
+    /// By unwrapping under this value, using its handle of this shape.
     Unwrap(usize, usize, Wrapped),
-    /// From this value, with its handle of this shape.
+    /// By deriving from this value, using its handle of this shape.
     Derive(usize, usize, Way),
 }
 
@@ -48,18 +48,18 @@ pub enum Got {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Learnt {
     Own,
-    /// The attacker can try all values of so few bits.
+    /// By brute force, because the key is short enough.
     Guess,
     /// By C_GetAttributeValue, with the handle of this shape.
     Read(usize),
     /// It was wrapped under this value, which the attacker knows, or can decrypt with.
     Open(usize, Wrapped),
-    /// Another use of its base key reveals it. These are the base key's value and shape.
+    /// Another usage of its base key is an oracle for it. The fields are the base key's value and shape.
     Told(usize, usize),
     Follows(usize),
-    /// A fault of a mechanism reveals it, with a handle of this value and shape.
+    /// A mechanism leaks it, using a handle of this value and shape.
     Fault(Fault, usize, usize),
-    /// A fault of a mechanism reveals it after it was wrapped under this value.
+    /// A mechanism leaks it after it was wrapped under this value.
     FaultOfWrap(Fault, usize, Wrapped),
 }
 
@@ -68,19 +68,18 @@ pub struct Secret {
     pub source: Source,
     pub learnt: Option<Learnt>,
     pub handles: Places,
-    /// How the handles were got, in this order.
+    /// How the handles were obtained, in order.
     pub got: Vec<(Places, Got)>,
     /// The handles that the last round added.
     fresh: Places,
     derived: Vec<(Way, usize)>,
     wrapping: Places,
     unwrapping: Places,
-    /// A handle that decrypts what was wrapped under this value.
+    /// The shape of a handle that can decrypt what was wrapped under this value.
     pub opens: Option<usize>,
 }
 
-/// What handles of some shapes let their holder do. Many values have handles of the same shapes, so this is worked out
-/// once.
+/// What the attacker can do with handles of a set of shapes. Cached, because many values have the same set.
 #[derive(Default)]
 struct Uses {
     becomes: Places,
@@ -91,12 +90,12 @@ struct Uses {
     signs: Option<usize>,
     enciphers: Option<usize>,
     deriving: Places,
-    /// What all handles in `deriving` can derive, in each way.
+    /// The shapes derivable from the handles in `deriving`, for each kind of derivation.
     derives: Vec<(Way, Places)>,
     faults: Vec<(Way, Fault, usize)>,
 }
 
-/// The uses of a trusted key that every user may use.
+/// The usages of the trusted key that is available to every user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Trusted {
     Wraps,
@@ -109,10 +108,10 @@ pub struct Search {
     /// Pairs of values that partners sent: the second one is wrapped under the first.
     sent: Vec<(usize, usize)>,
     faults: Faults,
-    /// The length in bits of keys that the attacker can find by trying.
+    /// The largest key size in bits that the attacker can brute-force.
     power: u64,
     uses: HashMap<Places, Rc<Uses>>,
-    /// For each wrapping shape: how many shapes were compared with it, and which of them leave under it.
+    /// For each wrapping shape: how many shapes have been tested against it, and which of them it can wrap.
     leaves: HashMap<usize, (usize, Places)>,
 }
 
@@ -181,7 +180,7 @@ impl Search {
         self.born(Kind::Aes256, shape);
     }
 
-    /// Adds the public half of each pair, generated or created, and learns what is weak enough to guess.
+    /// Adds each pair's public key, both generated and imported, and marks brute-forceable keys as known.
     fn halves_and_guesses(&mut self) {
         for value in 0..self.secrets.len() {
             if let Some(half) = self.secrets[value].kind.public_half() {
@@ -215,7 +214,7 @@ impl Search {
         }
     }
 
-    /// Adds what follows from each value in one call, and from both halves of HKDF one after the other.
+    /// Adds the values derivable from each value in one call, or by HKDF-Extract followed by HKDF-Expand.
     fn derivations(&mut self) {
         let is_own = |one: &Secret| one.kind == Kind::Aes256 && one.source == Source::Own;
         let own = self.secrets.iter().position(is_own).expect("a key of the attacker's own");
@@ -244,7 +243,7 @@ impl Search {
         value
     }
 
-    /// Adds handles of a value; false if all of them were there.
+    /// Adds handles to a value. Returns false if none is new.
     fn get(&mut self, value: usize, more: &Places, got: Got) -> bool {
         let secret = &mut self.secrets[value];
         if more.is_within(&secret.handles) {
@@ -265,7 +264,7 @@ impl Search {
         new
     }
 
-    /// Adds all that follows by one call from what there was; false when nothing is new.
+    /// Adds everything reachable with one more call. Returns false if nothing is new.
     pub fn round(&mut self) -> bool {
         let fresh: Vec<_> = self.secrets.iter_mut().map(|one| std::mem::take(&mut one.fresh)).collect();
         let known: Vec<_> = self.secrets.iter().map(|one| one.learnt.is_some()).collect();
@@ -340,7 +339,7 @@ impl Search {
         }
     }
 
-    /// Adds all that handles of one value let their holder do, except by wrapping and unwrapping.
+    /// Adds everything that a value's handles allow, except wrapping and unwrapping.
     fn use_handles(&mut self, value: usize, uses: &Uses) -> bool {
         let mut new = self.get(value, &uses.becomes, Got::Change);
         let secret = &mut self.secrets[value];
@@ -374,15 +373,15 @@ impl Search {
         new
     }
 
-    /// The values that the rules promise to keep secret, and that the attacker knows.
+    /// Returns the values that must stay secret but that the attacker knows.
     pub fn lost(&self) -> Vec<usize> {
         (0..self.secrets.len())
             .filter(|value| self.secrets[*value].learnt.is_some() && self.is_promised(*value))
             .collect()
     }
 
-    /// Whether the rules promise to keep a value secret. They do for a hidden key; for what a partner sent, once it is
-    /// a key here; and for what is derived in one call from a hidden key that nobody knows.
+    /// Returns whether the rules must keep a value secret. This covers hidden keys, keys from a partner once unwrapped,
+    /// and keys derived from a hidden key that the attacker does not know.
     fn is_promised(&self, value: usize) -> bool {
         let (mut root, mut direct) = (value, None);
         while let Source::Derived(base, way) = self.secrets[root].source {
@@ -402,7 +401,7 @@ impl Search {
         }
     }
 
-    /// How often each kind of step was possible. Where this is 0, the search is blind.
+    /// Counts how often each kind of step succeeded. A count of 0 means that the search does not exercise that step.
     pub fn successes(&self) -> [(&'static str, usize); 5] {
         let got = || self.secrets.iter().flat_map(|one| &one.got).map(|(_, got)| got);
         let count = |which: fn(&Got) -> bool| got().filter(|got| which(got)).count();

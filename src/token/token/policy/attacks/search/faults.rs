@@ -1,5 +1,5 @@
-//! What the token's mechanisms reveal about keys, found by calling them. If a row forgets a switch that it needs, that
-//! shows here, and the search finds what follows.
+//! Probes the token's mechanisms for leaks of key material, by calling them. If a mechanism's table row omits a switch
+//! that it needs, the leak appears here and the search finds the resulting attack.
 //!
 //! Part of a test (`#[cfg(test)]`).
 
@@ -14,7 +14,7 @@ use strongroom_model::mechanism::sample_params::params_for;
 use strongroom_model::mechanism::{self, Key, Mechanism, Params, Shape};
 use strongroom_model::object::{Object, Value};
 
-/// A mechanism, and what an attacker can do with it.
+/// A mechanism that leaks key material, and how an attacker exploits it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fault {
     pub mechanism: &'static str,
@@ -23,15 +23,15 @@ pub struct Fault {
 
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Faults {
-    /// It unwraps a wrapped key that was changed on the way.
+    /// A mechanism that unwraps a tampered wrapped key.
     pub wraps: Option<Fault>,
-    /// It unwraps a key that was wrapped under an RSA key and changed on the way.
+    /// A mechanism that unwraps a tampered RSA-wrapped key.
     pub rsa_wraps: Option<Fault>,
-    /// It wraps two keys under one nonce.
+    /// A mechanism that wraps two keys under the same nonce.
     pub nonces: Option<Fault>,
-    /// It derives a key that contains bits of its base key.
+    /// A mechanism that derives a key containing bits of its base key.
     pub copies: Option<Fault>,
-    /// It shows a part of what it derives.
+    /// A mechanism that returns part of its derived output as IVs.
     pub vectors: Option<Fault>,
 }
 
@@ -62,8 +62,8 @@ fn repeats_its_stream(row: &Mechanism, under: &Arc<Key>) -> Option<bool> {
     Some(one.iter().zip(&other[..]).take(PLAIN.len()).all(|(one, other)| one ^ other == PLAIN[0] ^ OTHER[0]))
 }
 
-/// Calls of a derivation that the token accepts, and whether the new key contains bits of its base key as they are. If
-/// so, changing one bit of the base key changes few bits of the new one.
+/// Tries a derivation with various parameters. For each accepted call, reports whether the output contains bits of the
+/// base key verbatim, which shows when flipping one input bit changes only a few output bits.
 fn calls(row: &Mechanism, key_type: u64) -> impl Iterator<Item = (Params, Option<usize>, bool)> {
     let derive = row.derive;
     let mut twin = PLAIN;
@@ -90,13 +90,13 @@ fn calls(row: &Mechanism, key_type: u64) -> impl Iterator<Item = (Params, Option
     })
 }
 
-/// Judges by the first of these calls, because the rules cover the others.
+/// Returns whether the first probe copies the base key. The rules cover the other probes.
 fn copies(row: &Mechanism) -> Option<bool> {
     calls(row, CKK_GENERIC_SECRET).next().map(|(.., copies)| copies)
 }
 
-/// The first mechanism for which `is_so` answers true. One that cannot be called panics, because it would be judged
-/// blindly.
+/// Returns the first mechanism for which `is_leaky` is true. Panics if a mechanism cannot be called, since it would go
+/// untested.
 fn first(
     rows: &[&'static Mechanism],
     lets: &'static str,
@@ -109,7 +109,7 @@ fn first(
 }
 
 impl Faults {
-    /// The faults of a token with these mechanisms.
+    /// Probes the mechanisms in `rows` that this configuration enables.
     pub fn of(allowed: Allowed, rows: &[&'static Mechanism]) -> Faults {
         let on = |flag, key_type: u64| -> Vec<&'static Mechanism> {
             let takes = |row: &&Mechanism| row.flags() & flag != 0 && row.keys.contains(&key_type);
@@ -151,7 +151,7 @@ impl Faults {
     }
 }
 
-/// Sharers may derive from a key, but not copy it, even if its owner may read it.
+/// Grantees may derive from a key but not copy it, even if its owner can read it.
 #[test]
 fn a_derivation_that_copies_its_base_counts_as_a_copy() {
     let mut copied = 0;
@@ -165,7 +165,7 @@ fn a_derivation_that_copies_its_base_counts_as_a_copy() {
     assert!(copied > 0, "the test is blind");
 }
 
-/// So the search needs no KEM: the key that comes out of one is known to two parties, as with ECDH.
+/// This is why the search omits KEMs: like ECDH, they only produce a key shared between two parties.
 #[test]
 fn keys_of_a_kem_neither_wrap_nor_derive() {
     for kem in mechanism::all().filter(|row| row.encapsulate.is_some()) {

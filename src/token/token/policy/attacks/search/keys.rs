@@ -1,7 +1,7 @@
-//! Keys as the rules see them: attributes without a value. Each call that makes or changes a key is tried with every
-//! template of `kinds`, and the module's own rules say which of them it takes.
+//! The attack search's model of keys. A *shape* is a key's attributes without its value. Each call that creates or
+//! changes a key is tried with every template from `kinds`, and the product's real rules decide which ones succeed.
 //!
-//! Part of a test (`#[cfg(test)]`). To add a way to derive: a name in [`Way`], and its [`calls`].
+//! Part of a test (`#[cfg(test)]`). To add a kind of derivation, add a variant to [`Derivation`], and its [`calls`].
 
 use super::answers::{self, Answers};
 use super::faults::Fault;
@@ -20,7 +20,7 @@ use strongroom_model::mechanism::{self, Key, Material, Mechanism, Params};
 use strongroom_model::object::template::{self, Asker, Draft, Origin};
 use strongroom_model::object::{Object, Template, Value, version};
 
-/// The flags that tell shapes apart, with their names in a story.
+/// The flags that distinguish shapes, with their names in an attack trace.
 const FLAGS: [(u64, &str); 14] = [
     (CKA_SENSITIVE, "SENSITIVE"),
     (CKA_EXTRACTABLE, "EXTRACTABLE"),
@@ -38,7 +38,7 @@ const FLAGS: [(u64, &str); 14] = [
     (strongroom_model::object::attribute::CKA_STRONGROOM_RETIRED, "replaced by a newer version"),
 ];
 
-/// What owners demand besides, with its text in a story.
+/// The other attributes by which owners constrain a key, with their text in an attack trace.
 const WORDS: [(u64, &str); 3] = [
     (CKA_UNWRAP_TEMPLATE, " with CKA_UNWRAP_TEMPLATE"),
     (CKA_DERIVE_TEMPLATE, " with CKA_DERIVE_TEMPLATE"),
@@ -48,7 +48,7 @@ const WORDS: [(u64, &str); 3] = [
 pub struct Shape {
     pub kind: Kind,
     pub key: Arc<Key>,
-    /// There are mechanisms by which it wraps, and by which it unwraps.
+    /// Whether some mechanism can wrap with this key. `unwraps` is the same for unwrapping.
     pub wraps: bool,
     pub unwraps: bool,
 }
@@ -58,13 +58,13 @@ impl Shape {
         self.key.object().flag(flag)
     }
 
-    /// Whether it has a use, and may do this by this mechanism.
+    /// Returns whether the key may be used for `usage` with `mechanism`.
     pub fn may(&self, mechanism: u64, usage: u64) -> bool {
         attacks::may_use(&self.key, row(mechanism), usage).is_ok()
     }
 
-    /// Whether it decrypts what was wrapped under its key: by its cipher, or because GMAC, raw signatures or key
-    /// agreements reveal it.
+    /// Returns whether this handle can decrypt what was wrapped under its key: directly, or through GMAC, raw
+    /// signatures or key agreement.
     pub fn opens(&self) -> bool {
         match self.kind {
             Aes256 | Aes128 => {
@@ -76,7 +76,7 @@ impl Shape {
         }
     }
 
-    /// For a story: `AES-256 [SENSITIVE WRAP]`.
+    /// Describes the shape for an attack trace, as in `Aes256 [SENSITIVE WRAP]`.
     pub fn says(&self) -> String {
         let flags: Vec<_> = FLAGS.iter().filter(|(flag, _)| self.is(*flag)).map(|(_, name)| *name).collect();
         let mut all = format!("{:?} [{}]", self.kind, flags.join(" "));
@@ -93,27 +93,27 @@ pub fn row(mechanism: u64) -> &'static Mechanism {
     mechanism::find(mechanism).unwrap()
 }
 
-/// How one value follows from another.
+/// The ways in which one value can be derived from another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Way {
-    /// HMAC of given data, as HKDF's second half.
+    /// The HMAC of chosen data, as in HKDF-Expand.
     Expand,
-    /// HKDF's first half. Other functions make the same of a key alone.
+    /// HKDF-Extract, or another function that computes the same from a key alone.
     Extract,
-    /// What the cipher makes of given data.
+    /// The encryption of chosen data.
     Cipher,
-    /// The same bytes again.
+    /// A copy of the same bytes.
     Copy,
-    /// The digest of a long key, which HMAC takes in its place.
+    /// The digest that HMAC substitutes for a long key.
     Digest,
-    /// What a private key agrees on with the attacker.
+    /// Key agreement with the attacker's public key.
     Agree,
 }
 
 impl Way {
     const ALL: [Way; 6] = [Way::Expand, Way::Extract, Way::Cipher, Way::Copy, Way::Digest, Way::Agree];
 
-    /// The ways in which keys of a kind derive.
+    /// Returns the derivations available to keys of this kind.
     pub fn of(kind: Kind) -> &'static [Way] {
         match kind {
             Aes256 | Aes128 | Generic => &[Way::Expand, Way::Extract, Way::Cipher, Way::Copy],
@@ -127,7 +127,8 @@ impl Way {
 pub struct Call {
     mechanism: u64,
     params: Params,
-    /// For a story; `{}` is the key. A call that has this key in a parameter derives from a key of the attacker's own.
+    /// The call's text in an attack trace, with `{}` for the key. If the key is passed as a parameter, the base key is
+    /// the attacker's.
     pub says: &'static str,
 }
 
@@ -137,7 +138,7 @@ impl Call {
     }
 }
 
-/// The calls that derive in this way. The coarse grid has only the first one.
+/// Returns the calls that perform this kind of derivation. The coarse grid uses only the first.
 fn calls(way: Way) -> Vec<Call> {
     let call = |mechanism, params, says| Call { mechanism, params, says };
     let hkdf = |extract, expand, salt| {
@@ -199,21 +200,21 @@ fn calls(way: Way) -> Vec<Call> {
     }
 }
 
-/// A question to the rules about a shape: what can come of it, with any template?
+/// A query to the rules: which shapes can result from this one, with any template?
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Question {
-    /// What C_SetAttributeValue and C_CopyObject make of it.
+    /// The results of C_SetAttributeValue and C_CopyObject.
     Change(usize),
-    /// What a value of this kind (the first of its twins) becomes when it is unwrapped under it.
+    /// The results of unwrapping a value of this kind (the first of its compatible kinds) under this shape.
     Unwrap(usize, Kind),
-    /// What one of the [`calls`] derives from it.
+    /// The results of deriving from this shape with one of the [`calls`].
     Derive(usize, Way, usize),
 }
 
-/// What tells shapes apart: the kind, the flags, and how much the owners demand besides.
+/// The identity of a shape: its kind, its flags, and the sizes of its constraint attributes.
 type Look = (Kind, u32, [usize; 3]);
 
-/// All shapes that were seen, and the answers of the rules about them.
+/// All shapes seen so far, with memoised rule results for them.
 pub struct Shapes {
     pub allowed: Allowed,
     /// The token's mechanisms.
@@ -284,7 +285,8 @@ impl Shapes {
         Some(self.place(kind, object))
     }
 
-    /// What C_GenerateKey, C_GenerateKeyPair or C_CreateObject makes of a template.
+    /// Returns the shape that C_GenerateKey, C_GenerateKeyPair or C_CreateObject creates from a template, if the rules
+    /// accept it.
     pub fn make(&mut self, kind: Kind, origin: Origin, mut template: Template) -> Option<usize> {
         let (class, key_type) = kind.class_and_type();
         match (origin, kind) {
@@ -302,7 +304,7 @@ impl Shapes {
         templates.iter().filter_map(|template| self.make(kind, origin, template.clone())).collect()
     }
 
-    /// A key of the attacker's own, to derive with.
+    /// Returns an attacker-chosen base key for derivations.
     fn own(&mut self) -> Arc<Key> {
         let open = [(CKA_SENSITIVE, false), (CKA_EXTRACTABLE, true), (CKA_DERIVE, true)];
         let open = open.map(|(kind, flag)| (kind, Value::Bool(flag))).into();
@@ -323,13 +325,13 @@ impl Shapes {
         self.answers.keep(question, Rc::new(answer))
     }
 
-    /// What C_SetAttributeValue and C_CopyObject make of this shape, with any attributes at once; and what it becomes
-    /// when a newer version takes its place.
+    /// Returns the shapes reachable from this one by one C_SetAttributeValue or C_CopyObject with any attributes, or by
+    /// being retired in a rotation.
     pub fn becomes(&mut self, place: usize) -> Rc<Places> {
         self.answer(Question::Change(place))
     }
 
-    /// Whether these calls are known to make the one shape of the other.
+    /// Returns whether one change or copy is known to turn shape `from` into `to`.
     pub fn is_copy(&self, from: usize, to: usize) -> bool {
         self.answers.known(Question::Change(from)).is_some_and(|copies| copies.has(to))
     }
@@ -362,7 +364,7 @@ impl Shapes {
         let mut all = Places::default();
         for template in Rc::clone(&self.templates[&kind]).iter() {
             let flags = &template[2..];
-            // A template without protection attributes leaves them as they are, and so does one of the others.
+            // Skip templates without protection attributes: they leave those unchanged, which another template covers.
             let is_silent = kind != RsaPublic && kind != EcPublic && flags[0].0 != CKA_SENSITIVE;
             if is_silent || flags.iter().any(|(_, value)| !matches!(value, Value::Bool(_))) {
                 continue;
@@ -381,7 +383,7 @@ impl Shapes {
         all
     }
 
-    /// Whether a key of the shape `place` leaves under one of the shape `by`.
+    /// Returns whether a key of shape `by` can wrap one of shape `shape_index`.
     pub fn wraps(&self, by: usize, place: usize) -> bool {
         let (by, key) = (&self.all[by], &self.all[place]);
         by.wraps
@@ -437,8 +439,8 @@ impl Shapes {
         Sources::new(self.allowed, mechanism, params, Some(32), base, inputs).ok()
     }
 
-    /// Whether a program can learn in pieces what a key of this shape derives: as data, as a key that is short enough
-    /// to be guessed, or by two keys that differ by a byte in length and derive in turn.
+    /// Returns a leak by which an attacker learns this shape's derived output piece by piece: as a data object, as a
+    /// key short enough to guess, or through two derivation keys whose lengths differ by one byte.
     pub fn derives_pieces(&mut self, base: usize) -> Option<Fault> {
         if let Some(known) = self.pieces.known(base) {
             return known;

@@ -1,8 +1,8 @@
-//! The kinds of keys, and all that a caller can ask for when it makes one. Each call that makes or changes a key is
-//! tried with every template here.
+//! The kinds of key that the attack search models, and the templates that a caller can request for each. Every call
+//! that creates or changes a key is tried with all of these templates.
 //!
-//! Part of a test (`#[cfg(test)]`). To add a kind: a name in [`Kind`], and a line in each of its functions and in
-//! [`material`].
+//! Part of a test (`#[cfg(test)]`). To add a kind, add a variant to [`KeyKind`], and an arm to each of its methods and
+//! to [`material`].
 
 use cryptoki_sys::*;
 use strongroom_model::mechanism::Material;
@@ -13,7 +13,7 @@ pub enum Kind {
     Aes256,
     Aes128,
     Generic,
-    /// 96 bytes: HMAC takes the digest in place of the key.
+    /// 96 bytes, long enough that HMAC replaces the key with its digest.
     LongGeneric,
     /// 32 bytes: two keys of 128 bits.
     Xts,
@@ -25,13 +25,13 @@ pub enum Kind {
 
 use Kind::*;
 
-/// How much the search tries.
+/// How finely the search enumerates templates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Grid {
-    /// Uses in groups that go together.
+    /// Only whole groups of related usages.
     Coarse,
-    /// Each use, each pair of uses, one use of each group, and whole groups. Also replaced keys, keys in parameters,
-    /// and templates without protection attributes.
+    /// Each usage, each pair, one usage from each group, and whole groups. Also covers retired keys, keys passed as
+    /// parameters, and templates without protection attributes.
     Fine,
 }
 
@@ -75,7 +75,7 @@ impl Kind {
         matches!(self, RsaPublic | EcPublic)
     }
 
-    /// The uses that a caller chooses, in groups that go together.
+    /// Returns the usages that a caller can choose, in groups of related ones.
     fn groups(self) -> &'static [&'static [u64]] {
         const DATA: &[u64] = &[CKA_ENCRYPT, CKA_DECRYPT, CKA_SIGN, CKA_VERIFY];
         const KEYS: &[u64] = &[CKA_WRAP, CKA_UNWRAP];
@@ -108,8 +108,8 @@ impl Kind {
     }
 }
 
-/// All protection that a caller may ask for: CKA_SENSITIVE, CKA_EXTRACTABLE, CKA_WRAP_WITH_TRUSTED. Only the fine grid
-/// has the last two.
+/// The combinations of CKA_SENSITIVE, CKA_EXTRACTABLE and CKA_WRAP_WITH_TRUSTED to try. Only the fine grid uses the
+/// last two rows.
 const PROTECTION: [[bool; 3]; 6] = [
     [true, false, false],
     [true, true, false],
@@ -131,8 +131,8 @@ fn protections(kind: Kind, grid: Grid) -> Vec<Template> {
     }
 }
 
-/// What owners demand by templates and lists, besides the flags: that a key unwrapped under this one only derives and
-/// never leaves, or that it can be read; that a derived key can be read; and that a key serves HKDF alone.
+/// Returns the extra constraints to try: an unwrap template that makes keys derive-only and non-extractable, or
+/// readable; a derive template that makes keys readable; and a mechanism list with only HKDF.
 fn owners_words(kind: Kind, uses: &[u64], grid: Grid) -> Vec<Template> {
     let mut words = vec![vec![]];
     let flags = |flags: &[(u64, bool)]| {

@@ -1,5 +1,5 @@
-//! Callers without a login. They may use keys whose CKA_PRIVATE is false, and must not get to use a user's private key
-//! through them.
+//! Checks for attacks by callers that are not logged in. They may use keys whose CKA_PRIVATE is false, but must not
+//! gain the use of a user's private key through them.
 //!
 //! Part of a test (`#[cfg(test)]`).
 
@@ -11,7 +11,7 @@ use strongroom_model::config::Allowed;
 use strongroom_model::object::Value;
 use strongroom_model::object::template::{Asker, Origin};
 
-/// The way to a private key through a wrapping key that anybody may use, if there is one.
+/// Returns an attack that reaches a private key through a public wrapping key, if there is one.
 pub fn around(allowed: Allowed) -> Option<String> {
     let mut shapes = Shapes::new(allowed, Grid::Coarse);
     let uses = [CKA_WRAP, CKA_UNWRAP].map(|usage| (usage, Value::Bool(true)));

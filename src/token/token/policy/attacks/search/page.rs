@@ -1,4 +1,5 @@
-//! The text of `docs/reference/rules.txt`: each rule, with the attack that the search finds when the rule is left out.
+//! Generates `docs/reference/rules.txt`, which lists each rule with the attack that the search finds when it is
+//! disabled.
 //!
 //! Part of a test (`#[cfg(test)]`).
 
@@ -11,10 +12,11 @@ Each rule of the token, its switch, and the shortest attack without it. A test s
 key in all calls. `LongGeneric` is a secret of 96 bytes, which HMAC replaces by its digest.
 ";
 
-/// What stands below a rule if the search learns no value even without it.
+/// The text for a rule without which the search still finds no attack.
 const KEEPS: &str = "No value is revealed. The first key's owner wants it to leave under trusted keys only.";
 
-/// The text, with what an officer allows who trusts a key that also unwraps.
+/// Renders the page. `trusted_unwrap_attack` is the attack that becomes possible if an officer trusts a key that can
+/// also unwrap.
 pub fn rules(attacks: &[(Rule, Option<String>)], of_trusted: &str) -> String {
     let mut text = BEGINNING.to_owned();
     for (rule, story) in attacks {

@@ -1,4 +1,4 @@
-//! Sets of small numbers: the shapes that a value has handles of.
+//! A bit set of shape indices, used for the shapes in which the attacker holds handles to a value.
 //!
 //! Part of a test (`#[cfg(test)]`).
 
@@ -6,7 +6,7 @@
 pub struct Places(Vec<u64>);
 
 impl Places {
-    /// Adds a number; false if it was there.
+    /// Inserts an index. Returns false if it was already present.
     pub fn add(&mut self, place: usize) -> bool {
         let (word, bit) = (place / 64, 1 << (place % 64));
         if self.0.len() <= word {
@@ -24,13 +24,13 @@ impl Places {
         self.0.iter_mut().zip(&other.0).for_each(|(one, other)| *one |= other);
     }
 
-    /// The first number that both sets have.
+    /// Returns the smallest index that is in both sets.
     pub fn meet(&self, other: &Places) -> Option<usize> {
         let word = self.0.iter().zip(&other.0).position(|(one, other)| one & other != 0)?;
         Some(64 * word + (self.0[word] & other.0[word]).trailing_zeros() as usize)
     }
 
-    /// The numbers that the other set does not have.
+    /// Returns the indices that are not in `other`.
     pub fn but(&self, other: &Places) -> Places {
         let others = other.0.iter().copied().chain(std::iter::repeat(0));
         Places(self.0.iter().zip(others).map(|(one, other)| one & !other).collect())

@@ -1,4 +1,4 @@
-//! The calls that lead to a value, in order, so that a person can repeat them.
+//! Renders an attack as a numbered list of calls that a person can reproduce.
 //!
 //! Part of a test (`#[cfg(test)]`).
 
@@ -9,12 +9,12 @@ use std::collections::HashSet;
 pub struct Story<'a> {
     search: &'a Search,
     lines: Vec<String>,
-    /// Handles that the story has so far: (value, shape).
+    /// The handles obtained so far in the trace, as (value, shape).
     has: HashSet<(usize, usize)>,
     wrapped: HashSet<(usize, usize)>,
 }
 
-/// The shortest way that the search found to one of these values.
+/// Returns the shortest attack that the search found on any of these values.
 pub fn shortest(search: &Search, lost: &[usize]) -> Option<String> {
     let tell = |value: &usize| {
         let mut story = Story { search, lines: vec![], has: HashSet::new(), wrapped: HashSet::new() };
@@ -27,7 +27,7 @@ pub fn shortest(search: &Search, lost: &[usize]) -> Option<String> {
     Some(numbered(&lines))
 }
 
-/// The same story, with keys numbered in the order in which they appear.
+/// Renumbers the keys in a trace in order of first appearance.
 fn numbered(story: &str) -> String {
     let mut seen: Vec<&str> = vec![];
     let mut place = |name| {
@@ -59,7 +59,7 @@ impl Story<'_> {
         self.search.shapes.all[shape].says()
     }
 
-    /// Begins with the handle that should be protected: the one with which the value was made.
+    /// Starts the trace with the handle that should have been protected: the one with which the value was created.
     fn protect(&mut self, value: usize) {
         match self.search.secrets[value].source {
             Source::Born(shape) => self.get(value, shape),

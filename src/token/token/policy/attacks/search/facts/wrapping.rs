@@ -1,4 +1,4 @@
-//! What follows when values are wrapped under others, and unwrapped.
+//! The attack search's deductions from wrapping and unwrapping keys.
 //!
 //! Part of a test (`#[cfg(test)]`).
 
@@ -10,12 +10,12 @@ use std::collections::BTreeMap;
 /// Values, grouped by their kind and handles.
 pub(super) type Wrappable = BTreeMap<(Kind, Places), Vec<usize>>;
 
-/// What a value does to others that are wrapped under it. Of several values that do the same, one is enough.
+/// How a value behaves as a wrapping key. Of several values that behave alike, only one needs to be explored.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Above {
     /// The shapes of handles that can be wrapped under the value.
     leaves: Places,
-    /// The shapes that another value can get when the value unwraps it, for each of [`Kind::SECRET`].
+    /// The shapes that a key can get when unwrapped under the value, for each of [`Kind::SECRET`].
     comes: Vec<Places>,
     opens: bool,
     kind: Kind,
@@ -49,7 +49,7 @@ impl Search {
         above
     }
 
-    /// The values that are worth wrapping. Values with the same handles are grouped.
+    /// Returns the values worth wrapping, grouped by their handles.
     pub(super) fn wrapped(&self, known: &[bool]) -> Wrappable {
         let mut values = Wrappable::new();
         for (value, secret) in self.secrets.iter().enumerate() {
@@ -93,13 +93,13 @@ impl Search {
         new
     }
 
-    /// How `above` wraps a value: the handle of `above` that wraps, and the one of `handles` that is wrapped.
+    /// Finds a handle of `wrapping_value` and one of `handles` such that the first can wrap the second.
     fn way_out(&mut self, above: usize, handles: &Places) -> Wrapped {
         let wrapping = self.secrets[above].wrapping.clone();
         wrapping.iter().find_map(|by| self.leaves_under(by).meet(handles).map(|shape| (by, shape)))
     }
 
-    /// What follows from a value that is wrapped under another.
+    /// Applies the consequences of `value` having been wrapped under `wrapping_value`.
     fn come_back(&mut self, above: usize, value: usize, how: Wrapped, known: &[bool]) -> bool {
         let mut new = false;
         let secret = &self.secrets[above];
