@@ -1,5 +1,5 @@
-//! Detects an etcd that was restored from an older snapshot. The host remembers the newest value that it saw in etcd or
-//! wrote there. A restored etcd does not have that value, even if its revision is higher by now.
+//! Detects that etcd was restored from an older snapshot. The host remembers the newest value that it has read from or
+//! written to etcd. A restored etcd lacks that value, even if its revision has since overtaken the old one.
 
 use super::engine::{self, Engine, Fault};
 use super::etcd::KeyValue;
@@ -7,14 +7,15 @@ use strongroom_base::error::Result;
 use strongroom_crypto::Hash;
 use strongroom_token::store::{Change, ReadRecords, Store};
 
-/// The row of the token's file: revision u64, 8 bytes of the value's SHA-256, the key in etcd.
+/// The name of the row in the token file. Its layout: the revision (u64), the first 8 bytes of the value's SHA-256, the
+/// etcd key.
 const ROW: &str = "witness";
 
-/// A value that etcd had at a revision.
+/// Identifies a value that etcd had at a given revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EtcdState {
     pub revision: i64,
-    /// Values are encrypted with random salts, so no two values are the same.
+    /// A truncated hash of the value. Values are encrypted with random salts, so no two are the same.
     hash: [u8; 8],
     key: Vec<u8>,
 }
@@ -48,7 +49,8 @@ impl EtcdState {
         there.is_some_and(|kv| kv.mod_revision == self.revision && hash_of(&kv.value) == self.hash)
     }
 
-    /// Whether etcd has the value, now or in its history. Also false if the history of that revision was compacted.
+    /// Checks whether etcd has the value, currently or in its history. Also returns false if that revision has been
+    /// compacted.
     pub async fn holds(&self, engine: &mut Engine) -> engine::Result<bool> {
         let now = engine.get(&self.key).await?;
         if self.is(now.as_ref()) {

@@ -1,4 +1,4 @@
-//! What this host knows of etcd: how far it was read, and what was skipped.
+//! This host's view of etcd: how far it has read, and what it has skipped.
 
 use super::etcd_state::EtcdState;
 use super::history::History;
@@ -9,26 +9,27 @@ use strongroom_model::Id;
 use strongroom_token::store::{Position, Store};
 
 pub struct EtcdView {
-    /// Everything up to here was read. The file may still have an earlier position.
+    /// Everything up to this position has been read. The token file may still store an earlier position.
     pub position: Position,
-    /// The newest value that etcd is known to have. The file may still have an older one.
+    /// The newest value that etcd is known to have. The token file may still store an older one.
     pub newest: Option<EtcdState>,
-    /// The revision at which etcd has each record.
+    /// The modification revision of each record in etcd.
     pub known: HashMap<Id, i64>,
-    /// The signer of each member's record in etcd. A host that does not know the signer does not know the member.
+    /// For each member, the signer of its record in etcd. A host that does not know the signer cannot accept the
+    /// member.
     pub vouchers: BTreeMap<Id, Id>,
-    /// Records that are not sent: etcd does not accept them, or has a value there that this host cannot judge yet.
+    /// Records that are not sent, because etcd rejects them or has a value for them that this host cannot validate yet.
     pub skipped: HashSet<Id>,
-    /// A value of an unknown signer was skipped. Everything is read again when a new member appears, who may be the
-    /// signer.
+    /// A value from an unknown signer was skipped. When a new member appears, which may be that signer, a full resync
+    /// follows.
     pub strangers: bool,
-    /// A value of an epoch that is not known here was skipped. Everything is read again when the epoch's secret arrives.
+    /// A value of an unknown epoch was skipped. When the epoch's secret arrives, a full resync follows.
     pub later: bool,
-    /// A value was skipped for one of these two reasons, or because only a later version knows its form. The file notes
-    /// that until everything was read again, since another process may accept the value.
+    /// A value was skipped for one of the two reasons above, or because its format is from a newer version. The token
+    /// file records this until the next full resync, since another process may be able to accept the value.
     pub left_out: bool,
     pub read_again: bool,
-    /// A later epoch, whose secret this host did not get.
+    /// A later epoch whose secret this host has not received.
     pub missing_epoch: Option<u32>,
     /// An officer on another member removed this host.
     pub removed: bool,
@@ -53,14 +54,14 @@ impl EtcdView {
         })
     }
 
-    /// Remembers a value that etcd has, if it is the newest.
+    /// Remembers a value in etcd, if it is the newest seen so far.
     pub fn note_value(&mut self, key: &[u8], value: &[u8], revision: i64) {
         if self.newest.as_ref().is_none_or(|newest| newest.revision < revision) {
             self.newest = Some(EtcdState::new(key, value, revision));
         }
     }
 
-    /// Remembers a refused value, if it may be accepted later.
+    /// Records that a value was rejected, if it may become acceptable later.
     pub fn leave_out(&mut self, refusal: &Refusal) {
         self.strangers |= matches!(refusal, Refusal::Stranger(_));
         self.left_out |= matches!(refusal, Refusal::Stranger(_) | Refusal::Later(_) | Refusal::Newer);

@@ -1,11 +1,13 @@
-//! Tests whole tokens with random histories on three hosts. People make, change, share, transfer and destroy objects.
-//! They are locked, unlocked and given new passwords, and choose their own, which brings new keys. Officers come and
-//! go, which brings a new reset key. Records reach the other hosts in any order, late, twice or not at all.
+//! A randomised convergence test of whole tokens on three hosts.
 //!
-//! At the end, every host receives everything. Then all files hold the same bytes, destroyed objects are gone, all
-//! others open, and an officer can reset every password.
+//! Users create, change, share, transfer and destroy objects. They are locked and unlocked, get temporary passwords,
+//! and choose new ones, which replaces their keys. Officers are created and deleted, which rotates the reset key.
+//! Records reach the other hosts in any order, late, twice or not at all.
 //!
-//! Each history has a number, which is its seed. The environment variable `HISTORIES` says how many run.
+//! At the end, every host receives everything. All files must then hold the same bytes, destroyed objects must be gone,
+//! all others must decrypt, and an officer must be able to reset every password.
+//!
+//! Each run (a history) has a number, which is its seed. The environment variable `HISTORIES` sets the number of runs.
 
 use super::engine::Seen;
 use super::hosts::{HOSTS, Hosts, OFFICER, PEOPLE, access, key, text};
@@ -27,16 +29,16 @@ use strongroom_token::store::merge::{Verdict, decide_unsent};
 use strongroom_token::store::{Kind, Position, ReadRecords, RecordRow};
 use strongroom_token::{Login, Token};
 
-/// The hosts, who is logged in there, and what was ever sent in a history.
+/// The simulated cluster: the hosts, their logins, and all messages sent in the current history.
 struct World<'a> {
     tokens: &'a [Token],
     hosts: Vec<ThisHost<'a>>,
     /// Each login, with its password.
     logins: BTreeMap<(usize, &'static str), (Arc<Login>, String)>,
-    /// All passwords that may be valid, the newest last.
+    /// For each user: all passwords that may be valid, the newest last.
     passwords: BTreeMap<&'static str, Vec<String>>,
     mail: Vec<(Vec<u8>, Vec<u8>)>,
-    /// What etcd would have under each id, and its place in `mail`.
+    /// The record that etcd would have for each id, and its index in `messages`.
     there: BTreeMap<Id, (usize, RecordRow)>,
     /// Objects of earlier histories. They still change, because their owners get new keys.
     former: BTreeSet<Id>,
@@ -61,19 +63,18 @@ impl<'a> World<'a> {
         }
     }
 
-    /// Logs in with one of the passwords that were valid at some time. Which one is valid now depends on what the host
-    /// received.
+    /// Logs in with one of the user's recent passwords. Which one is valid depends on what the host has received.
     fn login(&mut self, host: usize, name: &'static str) -> Option<Arc<Login>> {
         let token = &self.tokens[host];
         if let Some((login, _)) = self.logins.get(&(host, name)) {
-            // The next access to the file ends the login, if it must end.
+            // Accessing the file ends the login if it has become invalid.
             let _ = token.find(access(login), &text(CKA_ID, "nothing"));
             if !login.ended() {
                 return Some(Arc::clone(login));
             }
         }
         let passwords = self.passwords.entry(name).or_default();
-        // Only as many as a user may get wrong in a row without being locked.
+        // Try only as many passwords as a user may get wrong without being locked out.
         for at in (0..passwords.len()).rev().take(4) {
             if let Ok(login) = token.log_in(Role::User, Some(name), passwords[at].as_bytes()) {
                 self.logins.insert((host, name), (Arc::clone(&login), passwords[at].clone()));
@@ -87,8 +88,8 @@ impl<'a> World<'a> {
         self.tokens[host].log_in(Role::Officer, None, OFFICER).unwrap()
     }
 
-    /// Sends what a host has for the others. It reaches nobody yet. Where etcd has something newer, or another change of the
-    /// same version, the host takes that instead.
+    /// Sends a host's outbox to the simulated etcd, without delivering it to any host. If etcd has a newer or a
+    /// conflicting version of a record, the host applies that instead.
     fn post(&mut self, host: usize) {
         let here = &self.hosts[host];
         let (mut sent, mut first) = (Vec::new(), Vec::new());
@@ -160,7 +161,7 @@ impl<'a> World<'a> {
         Ok(())
     }
 
-    /// The user's first own password after a given one brings new keys.
+    /// Changes the user's password. If it was a temporary one, this also replaces their keys.
     fn own_password(&mut self, host: usize, name: &'static str) {
         let Some(login) = self.login(host, name) else { return };
         let (old, new) = (self.logins[&(host, name)].1.clone(), format!("own-{}-{host}", self.revision));
@@ -225,7 +226,7 @@ impl<'a> World<'a> {
         );
     }
 
-    /// Delivers everything to every host, to each in another order.
+    /// Delivers everything to every host, in a different order for each.
     fn settle(&mut self) {
         let mut heard = 0;
         loop {
@@ -244,7 +245,7 @@ impl<'a> World<'a> {
         }
     }
 
-    /// What all hosts have under an id. Fails if they differ.
+    /// Asserts that all hosts have the same record for this id, and returns it.
     fn same(&self, id: Id, seed: u64) -> Option<RecordRow> {
         let of = |here: &ThisHost<'_>| here.member.store.write(|change| change.whole(id)).unwrap();
         let first = of(&self.hosts[0]);
@@ -254,7 +255,7 @@ impl<'a> World<'a> {
         first
     }
 
-    /// Logs in with the password that is valid in the end, and forgets all others.
+    /// Logs in with the password that is valid after convergence, and forgets all others.
     fn settled_login(&mut self, host: usize, name: &'static str, seed: u64) -> Arc<Login> {
         let officer = self.officer(host);
         let all = self.passwords.entry(name).or_default();
@@ -272,8 +273,8 @@ impl<'a> World<'a> {
         panic!("history {seed}: {name} has no password")
     }
 
-    /// Users who have a password of their own give those of before once. That opens what was made with them on hosts that
-    /// were cut off.
+    /// Has each user choose a new password and enter their earlier ones once. That recovers the objects created under
+    /// those passwords on partitioned hosts.
     fn gather(&mut self, seed: u64) {
         for name in PEOPLE {
             let all = self.passwords[name].clone();
@@ -290,7 +291,7 @@ impl<'a> World<'a> {
         self.settle();
     }
 
-    /// Each object that is left opens for its owner, on every host.
+    /// Asserts that on every host, each remaining object can be decrypted by its owner.
     fn opens(&mut self, objects: &BTreeSet<Id>, history: &str, seed: u64) {
         for host in 0..HOSTS {
             let mut open = 0;
@@ -328,7 +329,7 @@ impl<'a> World<'a> {
         }
     }
 
-    /// Everything that users can find opens, also objects of earlier histories.
+    /// Asserts that every object that users can find decrypts, including those of earlier histories.
     fn all_open(&mut self) {
         for host in 0..HOSTS {
             for name in PEOPLE {
@@ -377,7 +378,7 @@ impl<'a> World<'a> {
         }
         self.opens(&objects, &history, seed);
         self.settle();
-        // A forgotten password costs nobody a key.
+        // A password reset must not lose any key.
         let host = self.dice.below(HOSTS);
         for name in PEOPLE {
             self.officer_resets(host, name, &format!("forgotten-{seed}")).unwrap();
@@ -432,7 +433,8 @@ fn who_was_removed_stays_out_when_his_record_is_put_back() {
     assert!(here.member.store.is_gone(out).unwrap());
 }
 
-/// A host that was away would refuse a member's record if only that member signed it, or a host that is removed by now.
+/// A host that was offline would reject a member's record if it was signed only by that member, or by a host that has
+/// since been removed.
 #[test]
 fn who_knows_a_member_signs_for_it() {
     let hosts = Hosts::new(ResetPolicy::Keeps);
@@ -473,10 +475,10 @@ fn what_a_later_version_wrote_is_read_by_one_that_knows_it() {
         "what was there stays"
     );
     reader.save(Position { engine: 1, revision: 99 }).unwrap();
-    // The position is past the value, and yet the next process reads it again.
+    // The position is past the value, but the next process must still read it again.
     let mut next = ThisHost::new(&hosts.tokens[1], "here/").unwrap();
     assert_eq!(next.etcd.position.revision, 99);
-    // Perhaps nobody ever logged in here, and wrong passwords need room all the same.
+    // Even if nobody has ever logged in on this host, disk space must be reserved for recording failed logins.
     let reserve = hosts.tokens[1].path().with_extension("db-reserve");
     let _ = std::fs::remove_file(&reserve);
     next.resume().unwrap();

@@ -1,30 +1,32 @@
-//! Compacts etcd's history, which keeps past values until then. The host that sent a deletion compacts it soon after,
-//! and so does each host at the end of an epoch. Each agent also compacts what is more than a day old. Otherwise the
-//! history would fill etcd, because hosts publish their status every few seconds. A member that was away for longer
-//! reads the present values; it needs no past ones.
+//! Schedules the compaction of etcd's history, which otherwise retains past values.
 //!
-//! etcd since 3.4.42, 3.5.28 and 3.6.9 refuses all of this, unless the host's user has the role `root`. Then etcd has to
-//! compact by itself, and `upkeep` warns if it does not.
+//! A host compacts soon after it has sent a deletion, and at the end of an epoch. Each agent also compacts what is more
+//! than a day old, because hosts publish their status every few seconds and would fill etcd. A member that was offline
+//! for longer reads the current values; it needs no past ones.
+//!
+//! Since 3.4.42, 3.5.28 and 3.6.9, etcd refuses compaction unless the host's user has the role `root`. etcd must then
+//! be configured for auto-compaction, and `quota_monitor` warns if it is not.
 
 use super::engine::{Engine, Fault};
 use std::time::{Duration, Instant};
 
-/// The delay before that. Others can still read what is recent, and many deletions cost one compaction.
+/// The delay before a compaction. It lets other hosts read recent changes, and batches many deletions into one
+/// compaction.
 const AFTER: Duration = Duration::from_secs(10);
 
-/// After this time, past values are compacted in any case.
+/// History older than this is always compacted.
 const KEPT: Duration = Duration::from_secs(24 * 60 * 60);
 
 #[derive(Default)]
 pub struct History {
-    /// The revision up to which to compact, and when.
+    /// The next scheduled compaction: up to which revision, and when.
     due: Option<(i64, Instant)>,
-    /// etcd's revision at some time within the last day.
+    /// A sample of etcd's revision from within the last day, and when it was taken.
     mark: Option<(i64, Instant)>,
 }
 
 impl History {
-    /// Once a day, returns etcd's revision of a day ago. `revision`: the one at `now`.
+    /// Once a day, returns etcd's revision of a day ago. `revision` is its revision at `now`.
     fn aged(&mut self, revision: i64, now: Instant) -> Option<i64> {
         let (marked, since) = *self.mark.get_or_insert((revision, now));
         if now.duration_since(since) < KEPT {
@@ -34,13 +36,13 @@ impl History {
         Some(marked)
     }
 
-    /// Plans to compact what is older than this revision.
+    /// Schedules a compaction of the history before this revision.
     pub fn outdate(&mut self, revision: i64) {
         let (newest, due) = self.due.unwrap_or_else(|| (revision, Instant::now() + AFTER));
         self.due = Some((newest.max(revision), due));
     }
 
-    /// Compacts what is due. Nothing else depends on it. `revision`: etcd's own.
+    /// Runs the scheduled compaction if it is due. Nothing else depends on it. `revision` is etcd's current revision.
     pub async fn compact(&mut self, engine: &mut Engine, revision: i64) -> Result<(), Fault> {
         if let Some(old) = self.aged(revision, Instant::now()) {
             self.outdate(old);
@@ -50,7 +52,7 @@ impl History {
         };
         self.due = None;
         match engine.compact(revision).await {
-            // Compacted: somebody else was faster.
+            // `Compacted` means that another host has already done it.
             Ok(()) | Err(Fault::Compacted | Fault::Refused(_)) => {}
             Err(fault) => {
                 self.due = Some((revision, Instant::now()));

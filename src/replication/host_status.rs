@@ -18,35 +18,35 @@ use strongroom_token::store::Store;
 pub struct HostStatus {
     /// When the status was published, by the host's own clock.
     pub time: String,
-    /// The revision of etcd up to which the host has everything.
+    /// The etcd revision up to which the host has applied all changes.
     pub revision: i64,
-    /// The last revision at which anybody wrote a record, as far as the host knows.
+    /// The latest revision at which any host wrote a record, as far as this one knows.
     pub newest: i64,
     pub records: u64,
     /// The first 8 bytes of the state digest, which is equal on hosts that hold the same records.
     pub digest: String,
-    /// Records that etcd does not have yet.
+    /// The number of records in the outbox, which etcd does not have yet.
     pub pending: u64,
     pub refused: u64,
     pub last_error: String,
-    /// The epoch under which new records are encrypted, and how many records are still under an earlier one.
+    /// The epoch under which new records are encrypted. `stale` counts the records that still use an earlier one.
     pub epoch: u32,
     pub stale: u64,
-    /// What the host's configuration decides for all its users.
+    /// The policy settings in the host's configuration, which apply to all its users.
     pub policy: String,
-    /// The end of the host's audit log: how many entries, and the hash of the last one.
+    /// The number of entries in the host's audit log. `audit_head` is the hash of the last one.
     pub audit_entries: u64,
     pub audit_head: String,
     /// The ids of all members that the host knows. Empty if its version does not publish them.
     pub members: Vec<String>,
-    /// The version of the process that synchronises the host, and its [`FEATURE_LEVEL`]. Empty and 0 for builds that do not
-    /// publish them.
+    /// The version of the process that replicates the token, and its [`FEATURE_LEVEL`]. Empty and 0 for builds that do
+    /// not publish them.
     pub version: String,
     pub feature_level: u32,
 }
 
 impl HostStatus {
-    /// This host's status, from its file and configuration.
+    /// Collects this host's status from its token file and configuration.
     pub fn of(token: &Token, store: &Store) -> Result<HostStatus> {
         let (digest, records) = store.summary()?;
         let log = store.log()?.tip;
@@ -68,7 +68,7 @@ impl HostStatus {
         })
     }
 
-    /// The status that a member published, if it is valid, and etcd's revision of it.
+    /// Returns the status that a member has published, if it is valid, with its etcd revision.
     pub fn published(members: &Membership<'_>, values: &[KeyValue], member: Id) -> Option<(i64, HostStatus)> {
         let key = members.places.status(member);
         let value = values.iter().find(|kv| kv.key == key)?;
@@ -78,8 +78,8 @@ impl HostStatus {
         Some((value.mod_revision, serde_json::from_slice(&plain).ok()?))
     }
 
-    /// Whether this host's audit log still has the end that this status names. If that entry was pruned, the log's
-    /// length decides.
+    /// Whether this host's audit log still contains the last entry that this status names. If that entry was pruned,
+    /// only the log's length is checked.
     pub fn is_in_log(&self, store: &Store) -> Result<bool> {
         let there = store.lines(self.audit_entries, 1)?;
         Ok(match there.first() {
@@ -91,7 +91,7 @@ impl HostStatus {
     }
 }
 
-/// This host's status for monitoring, while another thread synchronises the host.
+/// Returns this host's status for monitoring, while another thread replicates the token.
 pub fn measured(token: &Token) -> Result<HostStatus> {
     HostStatus::of(token, &*token.store()?)
 }

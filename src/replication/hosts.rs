@@ -1,4 +1,5 @@
-//! For tests: hosts with one token. The test decides when and where each record arrives.
+//! A test fixture: several hosts that share one token, without etcd. The test decides when and where each record
+//! arrives.
 
 use super::engine::Seen;
 use super::this_host::ThisHost;
@@ -22,7 +23,7 @@ pub fn text(kind: u64, text: &str) -> Template {
     vec![(kind, Value::Bytes(text.as_bytes().to_vec()))]
 }
 
-/// A key of a history: its CKA_ID is the history's number.
+/// Builds an AES key object whose CKA_ID is the name of a test history.
 pub fn key(history: &str, label: &str, private: bool) -> Object {
     let template = vec![
         (CKA_TOKEN, Value::Bool(true)),
@@ -36,7 +37,7 @@ pub fn key(history: &str, label: &str, private: bool) -> Object {
     draft.unwrap().complete(vec![(CKA_VALUE, Value::Secret([7; 32][..].into()))]).unwrap()
 }
 
-/// Three hosts with one token, its officer and two people.
+/// Three hosts that share one token, with an officer and two users.
 pub struct Hosts {
     _folders: Vec<tempfile::TempDir>,
     pub tokens: Vec<Token>,
@@ -44,7 +45,7 @@ pub struct Hosts {
 
 impl Hosts {
     pub fn new(reset_policy: ResetPolicy) -> Hosts {
-        // In memory where there is such a folder, because each change is synced to the disk.
+        // Use a RAM disk if there is one, because each change is synced to disk.
         let folder = || tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
         let folders: Vec<_> = (0..HOSTS).map(|_| folder()).collect();
         let configs: Vec<_> = folders

@@ -1,5 +1,5 @@
-//! What a program that uses tokens itself does for them while no agent runs on this host: the library's door to this
-//! package.
+//! Replication inside a program that uses tokens in-process, while no agent runs on this host. Implements the traits
+//! through which the token crate calls this one.
 
 use super::{background, direct_write};
 use std::any::Any;

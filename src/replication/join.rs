@@ -1,4 +1,5 @@
-//! How a new host joins through etcd: it leaves a request there, and an officer on a member leaves the answer.
+//! How a new host joins a cluster: it writes a join request to etcd, and an officer on an existing member writes the
+//! response.
 
 use super::engine::{Engine, Fault};
 use super::stop::Stop;
@@ -11,9 +12,9 @@ use strongroom_token::store::Kind;
 use strongroom_token::{Access, JoinRequest, Token, Welcome};
 use tokio::time::sleep;
 
-/// How often a host checks whether there is an answer.
+/// How often a joining host polls for the response.
 const LOOK: Duration = Duration::from_millis(300);
-/// For how long a request is repeated that etcd cuts off.
+/// How long a request is retried while etcd is unavailable.
 const REPEATED: Duration = Duration::from_secs(60);
 
 type Asked<T> = std::result::Result<T, Stop>;
@@ -22,8 +23,8 @@ fn asked<T>(work: impl Future<Output = std::result::Result<T, Fault>>) -> Asked<
     Ok(on_this_thread(work)??)
 }
 
-/// Asks etcd until it has something; `None` when that takes longer than `patience`. If the member of etcd that is asked
-/// stops meanwhile, another one is asked, or the same one when it is back.
+/// Polls etcd until `query` returns a value, or returns `None` after `timeout`. If the etcd member becomes unavailable,
+/// reconnects to another one, or to the same one when it is back.
 async fn until_there<T>(
     config: &ClusterConfig,
     patience: Duration,
@@ -48,7 +49,7 @@ async fn until_there<T>(
     }
 }
 
-/// Leaves the request and waits for the answer; `None` when none comes in time.
+/// Publishes a join request and waits for the response. Returns `None` if none arrives in time.
 pub fn ask(config: &ClusterConfig, request: &JoinRequest, patience: Duration) -> Asked<Option<Vec<u8>>> {
     let fingerprint = request.fingerprint();
     let (question, answer) =
@@ -65,7 +66,7 @@ pub fn ask(config: &ClusterConfig, request: &JoinRequest, patience: Duration) ->
     })?
 }
 
-/// The hosts that ask to join.
+/// Lists the pending join requests.
 pub fn waiting(config: &ClusterConfig) -> Asked<Vec<JoinRequest>> {
     let found = asked(async { Engine::connect(config).await?.all(&wire::requests(&config.prefix)).await })?;
     let request = |kv: super::etcd::KeyValue| {
@@ -76,9 +77,9 @@ pub fn waiting(config: &ClusterConfig) -> Asked<Vec<JoinRequest>> {
     Ok(found.kvs.into_iter().filter_map(request).collect())
 }
 
-/// Lets a host in, after an officer approved it. The host's record reaches etcd before the answer does, so all members
-/// know the host before it writes anything. If this is cut off, the same call again finishes it, and the code stays the
-/// same.
+/// Admits a host that an officer has approved. The host's member record reaches etcd before the response does, so all
+/// members know the host before it writes anything. If this is interrupted, repeating the call completes it, and the
+/// code stays the same.
 pub fn approve(
     token: &Token,
     config: &ClusterConfig,
@@ -102,7 +103,7 @@ pub fn approve(
     })?
 }
 
-/// Waits up to `patience` until another member has signed the host's record in etcd. Before that, no member knows the
+/// Waits up to `timeout` until another member has signed the host's record in etcd. Until then, no member accepts the
 /// host.
 pub fn is_known(config: &ClusterConfig, token: Id, host: Id, patience: Duration) -> Asked<bool> {
     let place = wire::Places::new(&config.prefix, token).of(Kind::Member, host);
@@ -115,7 +116,7 @@ pub fn is_known(config: &ClusterConfig, token: Id, host: Id, patience: Duration)
     })?
 }
 
-/// Whether etcd has anything of this token below the configured prefix, from another cluster of it or an earlier one.
+/// Whether etcd has any data of this token under the configured prefix, from another or an earlier cluster.
 pub fn holds(config: &ClusterConfig, token: Id) -> Asked<bool> {
     let places = wire::Places::new(&config.prefix, token);
     asked(async {
@@ -129,8 +130,7 @@ pub fn holds(config: &ClusterConfig, token: Id) -> Asked<bool> {
     })
 }
 
-/// Reads everything once, before a new host does anything else. `watch` gets the progress: how many of how many
-/// records.
+/// Does the initial full sync of a new host. `progress` receives the number of records read, and the total.
 pub fn read_everything(token: &Token, config: &ClusterConfig, watch: &mut dyn FnMut(u64, u64)) -> Asked<()> {
     let mut host = ThisHost::new(token, &config.prefix)?;
     on_this_thread(async {

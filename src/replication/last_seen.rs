@@ -1,7 +1,7 @@
-//! Judges how the other members do: when each last published a new status, and whether it has all records.
+//! Monitors the other members: when each last published a new status, and whether it has all records.
 //!
-//! Whether a member is silent depends on this host's clock, and on etcd's revision of the member's status. The time in
-//! that status does not count, because the member's clock may be wrong.
+//! Whether a member is silent is decided by this host's clock and by the etcd revision of the member's status. The
+//! timestamp in that status is ignored, because the member's clock may be wrong.
 
 use super::host_status::HostStatus;
 use std::collections::BTreeMap;
@@ -9,18 +9,19 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use strongroom_model::Id;
 use strongroom_token::store::sync_lock::{SeenMember, Standing};
 
-/// How long a member may publish nothing. It publishes a status at least every `STATUS` (`run.rs`).
+/// A member counts as silent after publishing nothing for this long. It normally publishes at least every
+/// `STATUS_INTERVAL` (`run.rs`).
 pub const SILENT: Duration = Duration::from_secs(15);
 
-/// The status that another member published last, if any, and etcd's revision of it.
+/// Another member, with its last published status, if any, and the etcd revision of that status.
 pub struct Heard<'a> {
     pub id: Id,
     pub name: &'a str,
     pub status: Option<(i64, HostStatus)>,
 }
 
-/// Judges the member that published `status`. `here`: this host's own status. `newest`: the last revision at which
-/// anybody wrote a record.
+/// Determines the sync state of the member that published `status`. `local` is this host's status, and `newest` is the
+/// latest revision at which any host wrote a record.
 pub fn standing(status: Option<&HostStatus>, silent: bool, here: &HostStatus, newest: i64) -> Standing {
     let Some(status) = status else { return Standing::Unheard };
     // Digests can be compared only if both hosts have read and sent everything.
@@ -38,15 +39,15 @@ struct Seen {
     heard: Instant,
     since: Instant,
     mark: Mark,
-    /// What the log reported last.
+    /// The state that was last logged.
     told: Standing,
-    /// The end of its audit log, as published last: the number of entries, and the last hash.
+    /// The last published tip of the member's audit log: the number of entries, and the last hash.
     audit: (u64, String),
     public: SeenMember,
 }
 
-/// Where the others were when a member fell behind. A member that comes past this keeps up while others write, and the
-/// log does not report it.
+/// A snapshot taken when a member fell behind. A member that gets past it is keeping up with ongoing writes, and is not
+/// logged as lagging.
 #[derive(Clone, Default)]
 struct Mark {
     newest: i64,
@@ -56,18 +57,19 @@ struct Mark {
 }
 
 impl Mark {
-    /// Whether the host has read everything up to the mark, and whether it has sent something if it had to.
+    /// Returns whether the member has read everything up to the checkpoint, and whether it has made progress with its
+    /// outbox, if it has one.
     fn is_passed(&self, status: &HostStatus) -> (bool, bool) {
         let sends = status.pending == 0 || status.pending != self.pending || status.digest != self.digest;
         (status.revision >= self.newest, sends)
     }
 }
 
-/// What this host knows about all other members.
+/// This host's observations of all other members.
 #[derive(Default)]
 pub struct LastSeen(BTreeMap<Id, Seen>);
 
-/// How long a state must last before the log reports it. One that passes by itself is not reported.
+/// How long a state must persist before it is logged, so that transient states are not.
 fn patience(standing: Standing) -> Duration {
     Duration::from_secs(match standing {
         Standing::InStep | Standing::Silent | Standing::Unheard => 0,
@@ -77,13 +79,13 @@ fn patience(standing: Standing) -> Duration {
 }
 
 impl LastSeen {
-    /// Call this when the host is connected again. It could read nothing meanwhile, so nobody counts as silent for that
-    /// time.
+    /// Restarts the silence timers after this host has reconnected, since it could not read any status while
+    /// disconnected.
     pub fn resume(&mut self, now: Instant) {
         self.0.values_mut().for_each(|seen| seen.heard = now);
     }
 
-    /// Takes the present status of all others. Returns lines for the log, and whether each is a warning.
+    /// Processes the current statuses of all other members. Returns log lines, each with whether it is a warning.
     pub fn look(
         &mut self,
         all: &[Heard<'_>],
@@ -160,7 +162,8 @@ impl LastSeen {
         Some((standing != Standing::InStep, line(heard, standing, before, away)))
     }
 
-    /// Each host's audit log is its own, and only grows. So the others notice when it ends earlier than before.
+    /// Detects that a member's audit log was rolled back or altered. Each host has a separate log, which must only
+    /// grow.
     fn look_at_log(&mut self, heard: &Heard<'_>) -> Option<String> {
         let (seen, (_, status)) = (self.0.get_mut(&heard.id)?, heard.status.as_ref()?);
         let now = (status.audit_entries, status.audit_head.clone());
@@ -175,13 +178,13 @@ impl LastSeen {
         })
     }
 
-    /// What other processes of this host may read.
+    /// Returns the members' states, for other processes on this host to read.
     pub fn public(&self) -> Vec<SeenMember> {
         self.0.values().map(|seen| seen.public.clone()).collect()
     }
 }
 
-/// The log's line about a member. `away`: seconds since it last had all records.
+/// Formats the log line for a member's change of state. `away` is the number of seconds since it was last in sync.
 fn line(heard: &Heard<'_>, now: Standing, before: Standing, away: Option<u64>) -> String {
     let name = heard.name;
     let since = away.map(|away| format!(", {away} s after it was in step last")).unwrap_or_default();
@@ -239,7 +242,7 @@ mod tests {
         };
         assert_eq!(look(100, status(10, "one", 0), 0).0, "b appeared, and is in step");
         assert_eq!(look(101, status(10, "one", 0), 5).0, "");
-        // A difference that is gone at the next look, then one that stays.
+        // A transient digest mismatch, then a persistent one.
         assert_eq!(look(102, status(10, "two", 0), 6).0, "");
         assert_eq!(look(103, status(10, "one", 0), 7).0, "");
         assert_eq!(look(104, status(10, "two", 0), 8).0, "");
@@ -251,7 +254,7 @@ mod tests {
             look(106, status(10, "one", 0), 21).0,
             "b is in step again, 14 s after it was in step last"
         );
-        // Behind for a moment, then for long, then gone, and back.
+        // The member lags briefly, then for long, then goes silent, and then returns.
         assert_eq!(look(107, status(9, "one", 0), 22).0, "");
         assert_eq!(look(108, status(9, "one", 0), 36).0, "");
         assert_eq!(look(109, status(9, "one", 0), 50).0, "");
@@ -280,10 +283,10 @@ mod tests {
             assert_eq!((lines, seen.standing), (0, Standing::Behind));
             assert!(seconds == 1 || seen.in_step >= 1_000 + seconds - 2, "{seen:?} at {seconds}");
         }
-        // It reads no more.
+        // The member stops reading.
         let late: usize = (100..140).map(|seconds| look(status(980, "other", 2), 2_000, seconds).0).sum();
         assert_eq!(late, 1);
-        // It reads, and sends nothing.
+        // The member reads, but does not send its outbox.
         assert_eq!(look(status(2_000, "one", 0), 2_000, 140).0, 1);
         let stuck: usize = (141..180).map(|seconds| look(status(2_000, "two", 1), 2_000, seconds).0).sum();
         assert_eq!(stuck, 1);

@@ -1,28 +1,30 @@
-//! Synchronises the token files of a cluster's hosts through etcd. Each host reads and writes only its own file.
-//! Changes travel as encrypted, signed records. docs/file-format.md says what lies where in etcd, and
-//! docs/cluster-design.md which rules must hold. Nothing here knows what a record means.
+//! Replicates a token between the hosts of a cluster through etcd.
 //!
-//! | file | what it does |
+//! Each host reads and writes only its own token file. Changes are replicated as encrypted, signed records, whose
+//! meaning this crate does not know. docs/file-format.md describes the layout in etcd, and docs/cluster-design.md the
+//! invariants.
+//!
+//! | module | purpose |
 //! |---|---|
-//! | `run` | the loop of the process that synchronises this host |
-//! | `in_process` | what a program that uses tokens itself does for them while no agent runs |
-//! | `background` | runs that loop in a thread of a program that loaded the module, when no agent does |
-//! | `direct_write` | sends one change to etcd from the caller's thread, when no process synchronises this host |
-//! | `receive`, `send` | apply the records of other members; send this host's own |
-//! | `this_host` | what these work on: `membership` (who this host is), `etcd_view` (what it knows of etcd) and `report` |
-//! | `wire` | the form of values in etcd (`store::merge` decides which of two versions of a record stays) |
-//! | `catch_up`, `pages` | read what changed since this host was connected last, page by page |
-//! | `etcd_state` | detects an etcd that was restored from an older snapshot |
-//! | `join`, `epochs` | let new hosts in; exchange the cluster's keys, which shuts a removed host out |
-//! | `history`, `upkeep` | discards old values from etcd; warns before etcd is full |
-//! | `status`, `host_status`, `last_seen` | publish and read how each member does; judge it |
-//! | `versions` | which members are too old to enforce restrictions |
-//! | `recognition` | checks whether the other members know this host |
-//! | `report` | lines for the log, and numbers for monitoring |
-//! | `compare` | compares every record with etcd; reads everything again on request |
-//! | `engine` | the etcd client, made of `etcd`, `etcd_errors`, `connection` and `name_lookup` |
-//! | `commit_watch` | notices what programs on this host commit |
-//! | `canary` | notices that the program has closed a runtime's descriptors |
+//! | `run` | the replication loop |
+//! | `in_process` | replication inside a program that uses tokens in-process, while no agent runs |
+//! | `background` | runs the replication loop in a thread of such a program |
+//! | `direct_write` | sends one change to etcd from the caller's thread, when no process replicates the token |
+//! | `receive`, `send` | apply other members' records; send this host's records |
+//! | `replica` | the state that these work on: `membership` (identity and keys), `etcd_view` (progress in etcd) and `report` |
+//! | `wire` | the format of keys and values in etcd (`store::merge` resolves conflicts between versions of a record) |
+//! | `catch_up`, `pages` | read the changes since this host was last connected, page by page |
+//! | `restore_detection` | detects that etcd was restored from an older snapshot |
+//! | `join`, `epochs` | admit new hosts; rotate the cluster's keys, which locks out a removed host |
+//! | `compaction`, `quota_monitor` | discard old values from etcd; warn before etcd is full |
+//! | `status`, `host_status`, `peer_monitor` | publish, read and evaluate each member's status |
+//! | `versions` | finds members that are too old to enforce restrictions |
+//! | `recognition` | checks that the other members accept this host |
+//! | `report` | log messages and metrics |
+//! | `compare` | compares every record with etcd; does a full resync on request |
+//! | `etcd_client` | the etcd client, built on `etcd`, `etcd_errors`, `connection` and `name_lookup` |
+//! | `commit_watch` | detects commits by programs on this host |
+//! | `canary` | detects that the program has closed a runtime's file descriptors |
 
 mod background;
 mod canary;
@@ -69,12 +71,12 @@ pub use report::Numbers;
 pub use run::{Agent, run};
 pub use stop::Stop;
 
-/// Lets the library synchronise the tokens that this process uses. Must be called before it uses one.
+/// Enables replication for the tokens that this process uses. Must be called before it uses any.
 pub fn register() {
     strongroom_token::cluster::sync::set_cluster_sync(&in_process::InProcess);
 }
 
-/// The runtime for everything here. It runs on the caller's own thread.
+/// Builds a single-threaded tokio runtime, which runs on the caller's thread.
 fn runtime() -> strongroom_base::error::Result<tokio::runtime::Runtime> {
     canary::build(&mut tokio::runtime::Builder::new_current_thread())
 }

@@ -1,4 +1,4 @@
-//! Who this host is in its cluster, and who the other members are.
+//! This host's identity in its cluster, and the public keys of the members.
 
 use super::wire::{self, Places, Refusal, Signer};
 use std::collections::BTreeMap;
@@ -14,13 +14,14 @@ pub struct Membership<'a> {
     pub token: &'a Token,
     pub store: Arc<Store>,
     pub signer: Signer,
-    /// The keys that verify the members' signatures.
+    /// Each member's public key for verifying its signatures.
     pub signers: BTreeMap<Id, [u8; 32]>,
     pub places: Places,
 }
 
 impl<'a> Membership<'a> {
-    /// `ActionProhibited`: the token is no member of a cluster, or this host was removed from it.
+    /// Loads the membership from the token file. Returns `ActionProhibited` if the token is not a member of a cluster,
+    /// or this host was removed from it.
     pub fn new(token: &'a Token, prefix: &str) -> Result<Membership<'a>> {
         let store = token.store()?;
         let none = || Error::ActionProhibited.because("this token is no member of a cluster");
@@ -33,18 +34,18 @@ impl<'a> Membership<'a> {
         Ok(Membership { token, store, signer: Signer { id, key }, signers, places })
     }
 
-    /// Whether the token file still belongs to this member. It may have been made anew, or have left the cluster.
+    /// Whether the token file still belongs to this member. It may have been recreated, or have left the cluster.
     pub fn is_valid(&self) -> bool {
         self.store.is_current().unwrap_or(false)
             && self.store.member_id().is_ok_and(|member| member == Some(self.signer.id))
     }
 
-    /// Writes what other members sent, or what they are known to have.
+    /// Runs a write transaction for replication: it stores other members' records, or what they are known to have.
     pub fn write<T>(&self, work: impl FnOnce(&mut Change<'_>) -> Result<T>) -> Result<T> {
         self.token.write_from_members((&self.store, self.signer.id), work)
     }
 
-    /// Checks and decrypts a record that a member wrote under this key.
+    /// Verifies and decrypts the record that a member wrote under this etcd key.
     pub fn unpack_record(&self, key: &[u8], value: &[u8]) -> std::result::Result<RecordRow, Refusal> {
         wire::unpack_record(&self.store, &self.signers, (&self.places, key), value)
     }

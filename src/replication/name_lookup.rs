@@ -1,21 +1,21 @@
-//! Looks up the addresses of a host. The system's look-up blocks its caller while the name servers are silent, for half
-//! a minute and more. So a thread does it for callers that have other work, or must be able to end.
+//! Resolves host names. The system resolver blocks for half a minute or more while the name servers are unreachable, so
+//! it runs on a helper thread for callers that have other work or must be able to exit.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::sync::oneshot;
 
-/// Which thread looks names up.
+/// Selects the thread that resolves host names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Names {
-    /// A new one, for as long as that takes.
+    /// A new helper thread for each lookup.
     ByThread,
-    /// The caller's own, in a program that may not allow other threads.
+    /// The caller's thread, for programs that may not allow other threads.
     ByCaller,
 }
 
-/// The most look-ups that may be under way at once. Each has a thread.
+/// The maximum number of concurrent lookups. Each uses a thread.
 const MOST: usize = 8;
 
 static UNDER_WAY: AtomicUsize = AtomicUsize::new(0);
@@ -32,7 +32,7 @@ pub async fn addresses(host: &str, port: u16, names: Names) -> io::Result<Vec<So
     }
 }
 
-/// One of the look-ups that are under way.
+/// Counts one lookup as in flight until it is dropped.
 struct Place;
 
 impl Place {
@@ -53,7 +53,8 @@ impl Drop for Place {
     }
 }
 
-/// The thread inherits this one's blocked signals. If nobody waits for it any more, it still ends by itself.
+/// Runs a lookup on a new thread, which inherits this one's signal mask. It exits by itself even if nobody waits for it
+/// any more.
 async fn by_thread<T: Send + 'static>(
     look_up: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
@@ -72,7 +73,7 @@ mod tests {
     use std::sync::mpsc::channel;
     use std::time::Duration;
 
-    /// Defined here as well, because the benchmark of clusters uses this file alone.
+    /// Duplicated here, because the cluster benchmark includes this file on its own.
     fn on_this_thread<T>(work: impl Future<Output = T>) -> T {
         tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(work)
     }
@@ -92,7 +93,7 @@ mod tests {
         nobody_waits_for_a_look_up_that_hangs();
     }
 
-    /// Called by the other test, not run beside it, because both share the number of threads.
+    /// Called by the other test instead of running in parallel, because both share the global lookup counter.
     fn nobody_waits_for_a_look_up_that_hangs() {
         let mut hanging = Vec::new();
         on_this_thread(async {

@@ -1,44 +1,43 @@
-//! Reads everything below a prefix in etcd, page by page in the order of keys. Used to catch up, to compare, and to
-//! encrypt values anew.
+//! Paginated reads of all keys under a prefix in etcd, in key order. Used for catching up, comparing and re-encrypting.
 
 use super::engine::{Engine, Fault, Result};
 use super::etcd::KeyValue;
 
-/// Records on a page.
+/// The default number of records per page.
 pub const PAGE: i64 = 2_000;
 
-/// A reading that is under way.
+/// A paginated read in progress.
 pub struct Pages {
     prefix: Vec<u8>,
-    /// Where the next page begins. `None`: there is none.
+    /// The first key of the next page. `None` after the last page.
     from: Option<Vec<u8>>,
-    /// Values on a page. Reduced when a page is too long for one answer.
+    /// The page size. It is reduced when a page is too large for one response.
     limit: i64,
     since: i64,
-    /// The revision whose values are read. 0: each page has the values of the moment when it is read.
+    /// The revision to read at. With 0, each page has the values that are current when it is read.
     revision: i64,
     read: u64,
 }
 
 pub struct Page {
     pub values: Vec<KeyValue>,
-    /// With this page, `read` of `all` keys are read. Both numbers include keys that did not change.
+    /// The number of keys read so far, including this page, out of `total`. Both also count unchanged keys.
     pub read: u64,
     pub all: u64,
 }
 
 impl Pages {
-    /// Everything below `prefix`.
+    /// Starts reading all keys under `prefix`.
     pub fn of(prefix: Vec<u8>, limit: i64) -> Pages {
         Pages { from: Some(prefix.clone()), prefix, limit, since: 0, revision: 0, read: 0 }
     }
 
-    /// Reads the values of `revision`, as long as etcd has them in its history. After that, reads the present ones.
+    /// Reads the values as of `revision`. If etcd compacts that revision, continues with the current values.
     pub fn at(self, revision: i64) -> Pages {
         Pages { revision, ..self }
     }
 
-    /// Reads only what changed from this revision on.
+    /// Returns only values that were modified at this revision or later.
     pub fn since(self, revision: i64) -> Pages {
         Pages { since: revision, ..self }
     }
@@ -48,11 +47,11 @@ impl Pages {
         self.from.is_some()
     }
 
-    /// `None`: there is no other page.
+    /// Reads the next page. Returns `None` after the last one.
     pub async fn next(&mut self, engine: &mut Engine) -> Result<Option<Page>> {
         let Some(from) = &self.from else { return Ok(None) };
-        // When etcd selects by revision, it reads all keys that follow, and does so again for each page. So etcd
-        // selects only for the first page; the later pages are filtered here.
+        // To filter by revision, etcd scans all remaining keys, and would do so for each page. So only the first page
+        // is filtered by etcd; later pages are filtered here.
         let since = if self.read == 0 { self.since } else { 0 };
         let found = loop {
             match engine.range((&self.prefix, from), self.limit, since, self.revision).await {

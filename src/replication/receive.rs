@@ -1,9 +1,11 @@
-//! Applies the records of other members to this host's file (`send` is for the other direction). Before a value touches
-//! the file, it is decrypted, its signature is checked, and its key in etcd is compared with its content.
+//! Applies other members' records to this host's token file (`send` handles the other direction).
 //!
-//! The host writes its own version over a value that was altered, moved or invented, that is of an epoch that is over, or that a
-//! removed member signed. It skips what it cannot judge yet: values of an unknown signer, of an epoch whose secret it lacks, or of
-//! a later form. When that may have changed, it reads everything again.
+//! Before a value is stored, it is decrypted, its signature is verified, and its etcd key is checked against its
+//! content.
+//!
+//! The host overwrites a value with its own version if the value was altered, moved or forged, belongs to an expired
+//! epoch, or was signed by a removed member. It skips values that it cannot validate yet: those from an unknown signer,
+//! of an epoch whose secret it lacks, or in a newer format. When they may have become valid, it does a full resync.
 
 use super::engine::Seen;
 use super::etcd::KeyValue;
@@ -17,17 +19,17 @@ use strongroom_token::cluster::{epochs, members, reconciliation};
 use strongroom_token::store::merge::{Verdict, decide, decide_unsent};
 use strongroom_token::store::{BodyKey, Change, Header, Kind, ReadRecords, RecordRow};
 
-/// A value from etcd, and the record in it.
+/// A value from etcd: the record in it, or the reason why it was rejected.
 struct Incoming {
     id: Id,
     revision: i64,
     record: std::result::Result<RecordRow, Refusal>,
-    /// It is a member's record, and that member signed it itself.
+    /// Whether this is a member record that was signed by that same member.
     by_itself: bool,
 }
 
 impl ThisHost<'_> {
-    /// Applies values from etcd. Each is judged by itself: one that is refused is skipped, and reported.
+    /// Applies changes from etcd. Each is validated separately; an invalid one is skipped and reported.
     pub fn take(&mut self, seen: Vec<Seen>) -> Result<()> {
         let newest = seen.iter().map(|one| one.revision).max();
         self.report.numbers.newest = self.report.numbers.newest.max(newest.unwrap_or_default());
@@ -41,7 +43,7 @@ impl ThisHost<'_> {
         let mut incoming = Vec::new();
         for ((id, Seen { key, value, revision }), signed) in seen.into_iter().zip(signed) {
             let Some(id) = id else {
-                // A deleted key that is none of ours needs no report.
+                // The deletion of an unrecognised key needs no report.
                 if value.is_some() {
                     self.refuse(&key, &Refusal::Broken("no name of ours"), None);
                 }
@@ -85,7 +87,7 @@ impl ThisHost<'_> {
             return Ok(());
         }
         let (overruled, taken) = self.member.write(|change| {
-            // For a host that joins, or was away, nearly all records are new.
+            // Bulk-insert new records: on a host that is joining or was offline, nearly all are new.
             let mut new = change.adopt_unknown(incoming.iter().filter_map(|one| one.record.as_ref().ok()))?;
             let (mut overruled, mut taken) = (Vec::new(), new.len() as u64);
             for one in &incoming {
@@ -114,7 +116,8 @@ impl ThisHost<'_> {
         Ok(())
     }
 
-    /// Somebody else wrote under the key of a new epoch. If that value is not valid, the next attempt overwrites it.
+    /// Handles an existing value under the etcd key of a new epoch. If the value is invalid, the next attempt
+    /// overwrites it.
     pub fn note_there(&mut self, key: &[u8], id: Id, there: Option<KeyValue>) {
         let mut revision = 0;
         if let Some(there) = there {
@@ -127,7 +130,7 @@ impl ThisHost<'_> {
         self.etcd.known.insert(id, revision);
     }
 
-    /// Values and records that were skipped may be accepted now.
+    /// Retries the values and records that were skipped, since they may be acceptable now.
     fn look_again(&mut self) {
         self.etcd.skipped.clear();
         if std::mem::take(&mut self.etcd.later) {
@@ -135,7 +138,7 @@ impl ThisHost<'_> {
         }
     }
 
-    /// `signer`: the id that the value names as its signer.
+    /// Counts and logs a rejected value. `signer` is the member id that the value claims as its signer.
     pub fn refuse(&mut self, key: &[u8], refusal: &Refusal, signer: Option<&[u8]>) {
         self.report.condition.refused += 1;
         self.report.numbers.refused += 1;
@@ -151,7 +154,7 @@ impl ThisHost<'_> {
         self.report.notice(what + &by);
     }
 
-    /// Takes the secrets of new epochs from their records.
+    /// Extracts the secrets of new epochs from their records.
     fn learn_epochs(&mut self) -> Result<()> {
         let learned = self.member.write(epochs::learn)?;
         if let Some(number) = learned.new {
@@ -164,8 +167,8 @@ impl ThisHost<'_> {
         Ok(())
     }
 
-    /// From now on, nothing that this removed member signs is accepted. Members' records with its signature are signed
-    /// again by this host. Otherwise, hosts that were away would not know those members.
+    /// Stops accepting a removed member's signatures. This host re-signs the member records that it had signed;
+    /// otherwise hosts that were offline would not accept those members.
     pub fn expel(&mut self, member: Id) -> Result<()> {
         self.etcd.removed |= member == self.member.signer.id;
         if self.member.signers.remove(&member).is_some() {
@@ -179,10 +182,10 @@ impl ThisHost<'_> {
         self.member.write(|change| orphans.iter().try_for_each(|id| resend(change, *id)))
     }
 
-    /// Learns from a member's record with which key that member signs.
+    /// Starts trusting the signing key in a member's record.
     pub fn admit(&mut self, member: Option<&RecordRow>) {
         let Some(member) = member else { return };
-        // A removed member may have put its old record back. Its signature does not count any more.
+        // A removed member may have replayed its old record. Its signature no longer counts.
         if !matches!(self.member.store.is_gone(member.record.header.id), Ok(false)) {
             return;
         }
@@ -198,21 +201,21 @@ impl ThisHost<'_> {
     }
 }
 
-/// Whether a record changes who may write (a removed member), or under which secret (an epoch).
+/// Whether a record changes who may write (a member's removal), or under which secret (an epoch).
 fn is_turn(header: &Header) -> bool {
     header.kind == Kind::Epoch || header.was(Kind::Member)
 }
 
-/// Sends this host's version of a record again, if there is one.
+/// Queues this host's version of a record for sending again, if there is one.
 pub fn resend(change: &mut Change<'_>, id: Id) -> Result<()> {
     if change.whole(id)?.is_some() { change.send(id) } else { Ok(()) }
 }
 
-/// Merges one record into the file. Returns whether the file has this version now, and did not before.
+/// Merges one record into the token file. Returns whether the incoming version was stored.
 fn take_one(change: &mut Change<'_>, incoming: &Incoming, overruled: &mut Vec<Id>) -> Result<bool> {
     let id = incoming.id;
     let Ok(theirs) = &incoming.record else {
-        // The value is not valid. This host's version belongs in its place, if there is one.
+        // The value is invalid, so overwrite it with this host's version, if there is one.
         return match incoming.record {
             Err(Refusal::Broken(_) | Refusal::Removed(_)) => resend(change, id).map(|()| false),
             _ => Ok(false),
@@ -248,7 +251,7 @@ fn take_one(change: &mut Change<'_>, incoming: &Incoming, overruled: &mut Vec<Id
     }
 }
 
-/// Signs another member's record if only that member signed it. Hosts that do not know the member yet refuse its
+/// Countersigns another member's record if it is only self-signed. Hosts that do not know the member yet reject its own
 /// signature.
 fn vouch(change: &mut Change<'_>, incoming: &Incoming) -> Result<()> {
     let of_another = change.member_id() != Some(incoming.id);
@@ -258,7 +261,7 @@ fn vouch(change: &mut Change<'_>, incoming: &Incoming) -> Result<()> {
 /// For tests that pass records from host to host without etcd.
 #[cfg(test)]
 impl ThisHost<'_> {
-    /// A record's key and value in etcd.
+    /// Returns a record's etcd key and value.
     pub fn letter(&self, whole: &RecordRow) -> Result<(Vec<u8>, Vec<u8>)> {
         self.packed(whole).map(|put| (put.key, put.value))
     }

@@ -1,8 +1,8 @@
-//! Finds out whether the other members know this host as one of them. A member that does not know it refuses all that it
-//! writes. Then nothing written here may count as done by the cluster.
+//! Checks that the other members accept this host as a member. A member that does not rejects all its writes, so no
+//! local write may then be reported as replicated.
 //!
-//! Each member lists in its status the members it knows. Members with the first release (08adc2c) list none. Instead,
-//! their last error names the host that they refused last.
+//! Each member lists the members that it knows in its status. Members that run the first release (08adc2c) list none;
+//! instead, their last error names the host that they last rejected.
 
 use super::engine::Engine;
 use super::etcd::KeyValue;
@@ -14,10 +14,11 @@ use super::wire::Refusal;
 use strongroom_base::error::Result;
 use strongroom_token::Member;
 
-/// The names of the other members that do not know this host. `statuses`: the status of each member, as etcd has it.
+/// Returns the names of the other members that do not recognise this host. `statuses` are the members' statuses from
+/// etcd.
 pub fn strangers_to(host: &ThisHost<'_>, statuses: &[KeyValue]) -> Result<Vec<String>> {
     let me = host.member.signer.id;
-    // A member that has not read this host's own record yet may still learn of this host.
+    // A member that has not read this host's member record yet may still come to recognise it.
     let Some(recorded) = host.etcd.known.get(&me).copied().filter(|revision| *revision > 0) else {
         return Ok(Vec::new());
     };
@@ -35,7 +36,7 @@ pub fn strangers_to(host: &ThisHost<'_>, statuses: &[KeyValue]) -> Result<Vec<St
     Ok(members.into_iter().filter(says_so).map(|member| member.name).collect())
 }
 
-/// Fails when a member does not know this host.
+/// Fails if any member does not recognise this host.
 pub async fn check(host: &ThisHost<'_>, engine: &mut Engine) -> std::result::Result<(), Stop> {
     let statuses = engine.all(&host.member.places.statuses()).await?;
     versions::remember(&host.member, &statuses.kvs);
@@ -43,7 +44,8 @@ pub async fn check(host: &ThisHost<'_>, engine: &mut Engine) -> std::result::Res
     if strangers.is_empty() { Ok(()) } else { Err(Stop::Stranger(strangers.join(", "))) }
 }
 
-/// Called before this host writes about members. Reads who is a member, and fails if others would refuse the change.
+/// Reads the current members, and fails if they would reject this host's writes. Called before this host changes the
+/// membership.
 pub async fn check_members(host: &mut ThisHost<'_>, engine: &mut Engine) -> std::result::Result<(), Stop> {
     host.read_members(engine).await?;
     host.check_epoch()?;

@@ -1,40 +1,39 @@
-//! What a process that synchronises a host reports to operators: a line in the log for each change, and numbers for
-//! monitoring. A state that lasts is logged once.
+//! Log messages and metrics of the replicating process. Each change of state is logged once.
 
 use super::last_seen::LastSeen;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use strongroom_base::error::printable;
 use strongroom_token::store::sync_lock::Condition;
 
-/// How many refused values the log names in a minute. etcd may be full of foreign ones.
+/// The maximum number of rejected values that are logged per minute. etcd may be full of foreign values.
 const NAMED: u64 = 20;
 
-/// Counters since the start, and present states. Revisions are etcd's.
+/// Replication metrics: counters since the start, and gauges. All revisions are etcd revisions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Numbers {
     pub connected: bool,
     /// Everything up to this revision is in the token file.
     pub applied: i64,
-    /// The last revision at which anybody wrote a record, as far as this host read it itself.
+    /// The latest revision at which any host wrote a record, as far as this host has read.
     pub newest: i64,
-    /// The last revision at which anybody wrote a record, as far as any member reports it.
+    /// The latest revision at which any host wrote a record, according to any member's status.
     pub anywhere: i64,
-    /// etcd's own revision. It also grows with values that are not records.
+    /// etcd's current revision. It also increases for values that are not records.
     pub engine: i64,
-    /// How many warnings there are that etcd will be full.
+    /// The number of current warnings that etcd may run out of space.
     pub etcd_warnings: usize,
-    /// Records that this host sent.
+    /// The number of records that this host has sent.
     pub sent: u64,
-    /// Records of other members that this host stored.
+    /// The number of other members' records that this host has stored.
     pub taken: u64,
     pub refused: u64,
-    /// Changes made here that gave way to another member's.
+    /// The number of local changes that lost a conflict and were discarded.
     pub overruled: u64,
     /// How often the connection to etcd was lost.
     pub cut_off: u64,
-    /// How often everything was read again.
+    /// The number of full resyncs.
     pub read_again: u64,
-    /// When etcd last answered, in seconds since 1970; 0: never.
+    /// The Unix time of etcd's last response, in seconds, or 0 if there was none.
     pub contact: u64,
 }
 
@@ -45,16 +44,16 @@ impl Numbers {
     }
 }
 
-/// What this host reports: to other processes, for monitoring, and in the log, whose last lines it remembers.
+/// The replication state that this host reports to other processes, as metrics, and in the log.
 pub struct Report {
     pub condition: Condition,
     pub numbers: Numbers,
     pub last_seen: LastSeen,
     /// Whether etcd is connected, and since when.
     since: Option<(bool, Instant)>,
-    /// Why everything must be read again, if that is known.
+    /// The reason for the next full resync, if known.
     because: Option<String>,
-    /// When the present minute began, and how many values were refused in it.
+    /// The start of the current rate-limit minute, and the number of values rejected in it.
     refused: Option<(Instant, u64)>,
 }
 
@@ -72,7 +71,7 @@ impl Default for Report {
 }
 
 impl Report {
-    /// Logs something that an operator should know, and keeps it as the last error.
+    /// Logs a warning, and keeps it as the last error.
     pub fn notice(&mut self, what: String) {
         let what = printable(&what);
         log::warn!("cluster: {what}");
@@ -88,7 +87,7 @@ impl Report {
         self.last_seen.resume(now);
     }
 
-    /// Logs the reason, once for each time that the connection is lost.
+    /// Logs why etcd is unreachable, once per disconnection.
     pub fn cut_off(&mut self, why: &str) {
         let now = Instant::now();
         let after = match self.since {
@@ -100,12 +99,12 @@ impl Report {
         self.since = Some((false, now));
     }
 
-    /// Sets the reason that the next call of `everything` logs.
+    /// Sets the reason that the next call of `log_full_resync` logs.
     pub fn read_again_because(&mut self, why: impl Into<String>) {
         self.because = Some(why.into());
     }
 
-    /// Logs that everything is read again.
+    /// Logs the start of a full resync.
     pub fn everything(&mut self, why: &str) {
         let why = self.because.take().unwrap_or_else(|| why.to_owned());
         log::info!("cluster: everything is read again: {why}");
@@ -118,7 +117,7 @@ impl Report {
         );
     }
 
-    /// Whether the log should name one more refused value.
+    /// Counts a rejected value, and returns whether the rate limit allows logging it.
     pub fn names_refused(&mut self) -> bool {
         let now = Instant::now();
         let (_, count) = match &mut self.refused {
@@ -133,8 +132,8 @@ impl Report {
     }
 }
 
-/// Why everything must be read, or `None`. `asked`: whether somebody asked for it. `position`: which etcd was read, and
-/// how far. `engine`, `revision`: the etcd that is connected now, and its revision.
+/// Returns why a full resync is needed, or `None`. `requested`: one was requested. `position`: which etcd cluster was
+/// read, and how far. `cluster_id` and `revision` describe the etcd that is connected now.
 pub fn why_everything(
     asked: bool,
     position: strongroom_token::store::Position,
@@ -154,7 +153,7 @@ fn seconds(time: Duration) -> String {
     format!("{:.1} s", time.as_secs_f64())
 }
 
-/// Seconds since 1970.
+/// The current Unix time, in seconds.
 pub fn now() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
 }

@@ -1,5 +1,5 @@
-//! The loop that synchronises a host. It connects to etcd and reads everything new. Then it applies what others write,
-//! and sends what this host writes, until etcd cannot be reached. Then it starts again.
+//! The replication loop. It connects to etcd and catches up, then applies other members' changes and sends this host's.
+//! When the connection fails, it reconnects with backoff.
 
 use super::commit_watch::CommitWatch;
 use super::engine::{Engine, Fault};
@@ -19,46 +19,49 @@ use strongroom_token::Token;
 use strongroom_token::store::sync_lock::{self, SyncLock};
 use tokio::time::{MissedTickBehavior, sleep};
 
-/// How often this host checks that etcd has a majority.
+/// How often this host checks that etcd has a quorum.
 const PULSE: Duration = Duration::from_secs(1);
-/// How often a host publishes its status when nothing changed.
+/// How often a host publishes its status when nothing has changed.
 const STATUS: Duration = Duration::from_secs(5);
-/// The longest pause between two attempts to reach etcd.
+/// The maximum backoff between two attempts to reach etcd.
 const LONGEST_PAUSE: Duration = Duration::from_secs(2);
-/// If etcd answered within this many seconds, it is probably still there, and only the connection broke.
+/// If etcd responded within this many seconds, it is probably still available, and only the connection broke.
 const LATELY: u64 = 3;
-/// How often a long reading reports its progress.
+/// How often a long catch-up reports its progress.
 const PROGRESS: Duration = Duration::from_millis(200);
 /// How often a new agent checks whether the locks that it waits for are free.
 const LOOK: Duration = Duration::from_millis(50);
-/// How long a new agent waits for another process to make room before it reports that. Normally that takes less.
+/// How long a new agent waits for another process to release the replication lock before it reports the delay. The
+/// handover normally takes less.
 const SHOULD_BE_GONE: Duration = Duration::from_secs(2);
 
-/// Receives the reports of a process that synchronises a token, and tells it when to stop.
+/// Callbacks through which the replication loop reports its state, and learns when to stop.
 pub trait Agent {
-    /// Called when the state changes. `connected`: everything is read, and etcd has a majority. `why`: the last error,
-    /// if any.
+    /// Called when the state changes. `connected` means that the host has caught up and etcd has a quorum. `reason` is
+    /// the last error, if any.
     fn changed(&self, connected: bool, why: &str);
-    /// Progress while the process reads what this host missed: `done` of `all` records.
+    /// Reports the progress of catching up: `done` of `all` records.
     fn reading(&self, _done: u64, _all: u64) {}
-    /// Called whenever the numbers for monitoring may have changed.
+    /// Called whenever the metrics may have changed.
     fn numbers(&self, _now: &Numbers) {}
-    /// Another process holds a lock that this one needs. `why` is a sentence that names it.
+    /// Called when another process holds a lock that this one needs. The argument is a message that names the process.
     fn waits(&self, _why: &str) {}
     /// Completes when the process is to stop.
     fn stopped(&self) -> impl Future<Output = ()>;
 }
 
-/// Runs as this host's agent: synchronises the token on this thread until `agent` is stopped. A program that did so
-/// until now makes room. `ActionProhibited`: the token is no member of a cluster. `CantLock`: another process is this
-/// host's agent. With `standby`, this one waits for that process to end instead.
+/// Runs as this host's agent: replicates the token on this thread until `agent` is stopped. A program that was
+/// replicating in the background hands over.
+///
+/// Returns `ActionProhibited` if the token is not a member of a cluster. Returns `CantLock` if another agent is
+/// running, unless `standby` is set: then it waits for that agent to exit.
 pub fn run(token: &Token, config: &ClusterConfig, agent: &impl Agent, standby: bool) -> Result<()> {
     let none = || Error::ActionProhibited.because("this token is no member of a cluster");
     token.member_id()?.ok_or_else(none)?;
     on_this_thread(async {
         let mut stopped = std::pin::pin!(agent.stopped());
         let (_agent, sync_lock) = tokio::select! {
-            // `biased` asks `stopped` first: from then on, a signal ends this process in order.
+            // `biased` polls `stopped` first, so that from here on a signal shuts the process down cleanly.
             biased;
             () = &mut stopped => return Ok(()),
             place = take_place(token.path(), agent, standby) => place?,
@@ -67,7 +70,7 @@ pub fn run(token: &Token, config: &ClusterConfig, agent: &impl Agent, standby: b
     })?
 }
 
-/// Takes the agent's two locks. The first one makes other processes release the second.
+/// Acquires the agent lock and then the replication lock. Holding the first makes other processes release the second.
 async fn take_place(path: &Path, agent: &impl Agent, standby: bool) -> Result<(sync_lock::Agent, SyncLock)> {
     let mut said = false;
     let place = loop {
@@ -97,7 +100,7 @@ async fn take_place(path: &Path, agent: &impl Agent, standby: bool) -> Result<(s
     }
 }
 
-/// Synchronises a token until `stopped` completes.
+/// Replicates a token until `stopped` completes.
 pub async fn keep(
     token: &Token,
     config: &ClusterConfig,
@@ -118,14 +121,14 @@ pub async fn keep(
             ended = work.run() => ended,
             () = &mut stopped => return Ok(()),
         };
-        // A new connection changes nothing in these cases, so callers with a change need not wait for one.
+        // Reconnecting does not help in these cases, so writers need not wait for it.
         work.is_shut_out =
             matches!(ended, Stop::Stranger(_) | Stop::WrongEpoch(..) | Stop::WrongCluster(_) | Stop::Removed);
         let is_engine = matches!(ended, Stop::Engine(_));
         let why = match ended {
             Stop::Host(Error::DeviceMemory) => "the disk is full".to_owned(),
             Stop::Host(error) if work.host.member.is_valid() => error.cause().to_owned(),
-            // The file was made anew, or belongs to another cluster: it is no member of this one now.
+            // The token file was recreated, or now belongs to another cluster.
             Stop::Host(error) => return Err(error),
             stop => stop.to_string(),
         };
@@ -135,13 +138,13 @@ pub async fn keep(
         report.numbers.cut_off += u64::from(was_connected);
         report.numbers.connected = false;
         agent.numbers(&report.numbers);
-        // A broken connection does not mean that etcd has lost its majority. Only the next attempt can tell.
+        // A broken connection does not mean that etcd has lost its quorum. Only the next attempt will show that.
         let answered = is_engine && super::report::now().saturating_sub(report.numbers.contact) < LATELY;
         report.condition.returning = was_connected && answered;
         report.condition.connected = false;
         report.condition.reading = None;
         report.condition.last_error = why;
-        // A full disk prevents this report, too. The loop goes on, and works again when there is room.
+        // A full disk also makes this write fail. The loop continues, and recovers when there is space.
         let _ = work.sync_lock.tell(&report.condition);
         agent.changed(false, &report.condition.last_error);
         if work.host.etcd.removed {
@@ -155,11 +158,11 @@ pub async fn keep(
     }
 }
 
-/// The work of the loop.
+/// The state of the replication loop.
 struct Work<'a, A> {
     host: ThisHost<'a>,
-    /// When this host was connected last, it could not take part: it was removed, not known to other members, without
-    /// the secret of the present epoch, or at the wrong etcd.
+    /// On its last connection this host could not participate: it was removed, was not recognised by other members,
+    /// lacked the current epoch's secret, or was connected to the wrong etcd.
     is_shut_out: bool,
     transition: Transition,
     upkeep: Upkeep,
@@ -170,7 +173,7 @@ struct Work<'a, A> {
 }
 
 impl<A: Agent> Work<'_, A> {
-    /// Works over one connection to etcd, from its beginning to its end.
+    /// Replicates over one connection to etcd, until that fails.
     async fn run(&mut self) -> Stop {
         match self.connected().await {
             Err(stop) => stop,
@@ -180,14 +183,14 @@ impl<A: Agent> Work<'_, A> {
 
     async fn connected(&mut self) -> std::result::Result<Infallible, Stop> {
         let mut config = self.config.clone();
-        // Tries the last endpoint last. The other members of etcd may have lost it, too: it would answer late, or
-        // never.
+        // Try the previous endpoint last. It may be partitioned from the other etcd members too, and would respond late
+        // or never.
         config.endpoints.sort_by_key(|endpoint| *endpoint == self.host.report.condition.endpoint);
         let mut engine = Engine::connect(&config).await?;
         self.host.report.connected(&engine.endpoint);
         self.host.report.condition.endpoint.clone_from(&engine.endpoint);
         if !self.is_shut_out {
-            // The log has the reason why it was cut off.
+            // The reason for the disconnection has already been logged.
             self.host.report.condition.last_error.clear();
             self.host.report.condition.returning = true;
         }
@@ -197,8 +200,8 @@ impl<A: Agent> Work<'_, A> {
             match self.in_step(&mut engine).await {
                 // The connection still works, so programs that write on this host notice nothing.
                 Err(Stop::Engine(fault @ Fault::Compacted)) => {
-                    // A host that is not connected yet has just read everything, and took so long that etcd
-                    // compacted its history meanwhile. It goes on from there.
+                    // If the host is not marked as connected yet, it has just done a full resync, during which etcd
+                    // compacted its history. It continues from there.
                     if self.host.report.condition.connected {
                         self.host.read_again_because(fault.to_string());
                     }
@@ -208,7 +211,7 @@ impl<A: Agent> Work<'_, A> {
         }
     }
 
-    /// Reads what this host missed. Then applies what others write, and sends what this host writes.
+    /// Catches up, and then keeps applying other members' changes and sending this host's.
     async fn in_step(&mut self, engine: &mut Engine) -> std::result::Result<Infallible, Stop> {
         self.read(engine).await?;
         let host = &self.host;
@@ -217,7 +220,7 @@ impl<A: Agent> Work<'_, A> {
         let mut pulse = tokio::time::interval(PULSE);
         pulse.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            // One batch in each turn: a host that writes without pause must also read what others write.
+            // Send one batch per iteration, so that a host that writes continuously still receives changes.
             self.host.check_epoch()?;
             let more = self.host.send(engine).await?;
             let turns = self.transition.step(&mut self.host, engine).await?;
@@ -244,8 +247,8 @@ impl<A: Agent> Work<'_, A> {
                 reported = Some(host.report.condition.clone());
             }
             tokio::select! {
-                // `biased` keeps this order: the pulse comes first, however much there is to read and to send. Each
-                // turn of the loop sends a batch.
+                // `biased` keeps this order: the heartbeat comes first, however much there is to receive and send. Each
+                // iteration of the loop sends a batch.
                 biased;
                 _ = pulse.tick() => self.pulse(engine, &mut published).await?,
                 news = watch.next() => {
@@ -260,7 +263,7 @@ impl<A: Agent> Work<'_, A> {
         }
     }
 
-    /// What is due once a second, however busy the loop is.
+    /// Runs the tasks that are due once a second, however busy the loop is.
     async fn pulse(
         &mut self,
         engine: &mut Engine,
@@ -281,7 +284,7 @@ impl<A: Agent> Work<'_, A> {
         Ok(())
     }
 
-    /// Reads what this host missed, and reports progress. Meanwhile programs use the records that are here already.
+    /// Catches up with etcd, and reports progress. Meanwhile programs keep using the local records.
     async fn read(&mut self, engine: &mut Engine) -> std::result::Result<(), Stop> {
         let (begun, taken) = (Instant::now(), self.host.report.numbers.taken);
         let (sync_lock, agent, mut reported) = (&self.sync_lock, self.agent, None::<Instant>);
@@ -292,7 +295,7 @@ impl<A: Agent> Work<'_, A> {
             }
             reported = Some(Instant::now());
             condition.reading = Some((done, all));
-            // A failure is ignored here: the report after the reading fails for the same reason, and returns it.
+            // Ignore a failure here: the report after catching up fails for the same reason, and returns the error.
             let _ = sync_lock.tell(&condition);
             agent.reading(done, all);
         };
@@ -306,7 +309,7 @@ impl<A: Agent> Work<'_, A> {
         );
         self.agent.numbers(&host.report.numbers);
         if reported.is_some() {
-            // Other processes must not believe that it still reads.
+            // Clear the progress, so that other processes see that catching up has finished.
             condition.reading = None;
             sync_lock.tell(&condition)?;
         }

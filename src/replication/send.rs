@@ -1,5 +1,5 @@
-//! Sends this host's changes to etcd. While etcd stores one batch, this thread notes the previous batch as sent and
-//! makes the next one. So neither waits for the other.
+//! Sends this host's changes to etcd. The batches are pipelined: while etcd stores one, this thread marks the previous
+//! one as sent and prepares the next.
 
 use super::engine::{Engine, Fault, Put, Seen};
 use super::etcd::KeyValue;
@@ -15,25 +15,25 @@ use strongroom_token::cluster::reconciliation;
 use strongroom_token::store::merge::{Verdict, decide_unsent};
 use strongroom_token::store::{Header, Kind, ReadRecords, RecordRow};
 
-/// Records in one transaction. etcd's default limit is 128 operations.
+/// The maximum number of records in one transaction. etcd's default limit is 128 operations.
 const BATCH: usize = 64;
-/// Bytes in one transaction. etcd's default limit is 1.5 MiB.
+/// The maximum size of one transaction, in bytes. etcd's default limit is 1.5 MiB.
 const BATCH_BYTES: usize = 1 << 20;
-/// How long batches may follow each other before this host reads what others wrote.
+/// How long this host may send batches back to back before it reads other members' changes.
 const BURST: Duration = Duration::from_millis(100);
-/// How often one record is sent again when other hosts change it first.
+/// The maximum number of attempts to send a record that other hosts change concurrently.
 const TRIES: usize = 16;
 
-/// Records that go in one transaction, and the values for them.
+/// The records of one transaction, and their encoded values.
 struct Batch {
     records: Vec<RecordRow>,
     puts: Vec<Put>,
 }
 
-/// Records that etcd has. The token file does not say so yet.
+/// Records that etcd has stored, but that the token file does not mark as sent yet.
 struct Sent {
     records: Vec<RecordRow>,
-    /// Key and value of one of them.
+    /// The etcd key and value of one of the records, for restore detection.
     one: (Vec<u8>, Vec<u8>),
     revision: i64,
 }
@@ -74,7 +74,7 @@ impl ThisHost<'_> {
         Ok(more)
     }
 
-    /// The next batch: the oldest records of the outbox, without those that are `under_way`.
+    /// Prepares the next batch: the oldest records of the outbox, except those that are `in_flight`.
     fn batch(&mut self, under_way: &[RecordRow]) -> Result<Option<Batch>> {
         loop {
             let records = self.waiting(under_way)?;
@@ -86,7 +86,7 @@ impl ThisHost<'_> {
                 let puts = records.iter().map(|whole| self.packed(whole)).collect::<Result<Vec<_>>>()?;
                 return Ok((!records.is_empty()).then_some(Batch { records, puts }));
             }
-            // Members that have discarded the earlier epoch's secret could not open these records.
+            // Re-encrypt them first: members that have discarded the earlier epoch's secret could not decrypt them.
             self.member.write(|change| {
                 stale.iter().try_for_each(|header| change.seal_anew(header.kind, header.id))
             })?;
@@ -118,7 +118,7 @@ impl ThisHost<'_> {
         Ok(Put { key, value, since: self.etcd.known.get(&whole.record.header.id).copied().unwrap_or(0) })
     }
 
-    /// Notes that etcd has these records.
+    /// Marks these records as sent.
     fn note(&mut self, sent: Option<Sent>) -> Result<()> {
         let Some(Sent { records, one, revision }) = sent else { return Ok(()) };
         self.etcd.note_value(&one.0, &one.1, revision);
@@ -138,8 +138,8 @@ impl ThisHost<'_> {
         Ok(())
     }
 
-    /// Sends the records of members, present and removed, before anything else. [`Fault::Refused`]: etcd does not
-    /// accept one.
+    /// Sends the records of current and removed members ahead of all others. Returns [`Fault::Refused`] if etcd does
+    /// not accept one.
     pub async fn send_members(&mut self, engine: &mut Engine) -> std::result::Result<(), Stop> {
         let gone = self.member.store.list(Kind::Gone)?.into_iter().filter(|header| header.was(Kind::Member));
         let members: Vec<Id> =
@@ -159,7 +159,7 @@ impl ThisHost<'_> {
         Ok(())
     }
 
-    /// Sends one record. If etcd has another version of it, the merge decides which one stays.
+    /// Sends one record. If etcd has another version of it, conflict resolution decides which one wins.
     async fn send_one(&mut self, engine: &mut Engine, whole: RecordRow) -> std::result::Result<(), Stop> {
         let id = whole.record.header.id;
         for _ in 0..TRIES {
@@ -189,12 +189,13 @@ impl ThisHost<'_> {
         Err(Fault::CutOff(format!("record {id} is changed there all the time")).into())
     }
 
-    /// Compares our record with the value that etcd has in its place. Returns whether ours needs no more sending.
+    /// Resolves a conflict between a local record and the value in etcd. Returns true if the local record need not be
+    /// sent again.
     fn compare(&mut self, ours: &RecordRow, key: &[u8], there: KeyValue) -> Result<bool> {
         let id = ours.record.header.id;
         match self.member.unpack_record(key, &there.value) {
-            // Ours is newer, and overwrites theirs. But theirs is applied first if it may have something that
-            // ours lacks.
+            // The local record is newer, and overwrites the remote one. But if the remote one may contain something
+            // that the local one lacks, it is merged first.
             Ok(theirs)
                 if !reconciliation::leaves_something(&theirs)
                     && decide_unsent(ours, &theirs) == Verdict::Ours =>
@@ -208,7 +209,7 @@ impl ThisHost<'_> {
                 self.take(vec![seen])?;
                 Ok(true)
             }
-            // No member wrote this value, so ours overwrites it.
+            // No member wrote this value, so the local record overwrites it.
             Err(refusal @ (Refusal::Broken(_) | Refusal::Removed(_))) => {
                 self.refuse(key, &refusal, there.value.get(..16));
                 self.etcd.known.insert(id, there.mod_revision);

@@ -1,4 +1,5 @@
-//! How the members of a cluster do, as they say themselves and as this host sees them.
+//! Cluster status: publishes this host's status, and combines the members' published statuses with this host's
+//! observations.
 
 use super::engine::{Engine, Fault};
 use super::host_status::HostStatus;
@@ -19,34 +20,33 @@ pub struct Row {
     pub member: Member,
     pub this_host: bool,
     pub status: Option<HostStatus>,
-    /// `None`: not known, because etcd cannot be reached.
+    /// The member's sync state. `None` if it is unknown because etcd is unreachable.
     pub standing: Option<Standing>,
-    /// How the process that synchronises this host sees the member; `None` if there is no such process.
+    /// The member's state as observed by this host's replicating process. `None` if there is no such process.
     pub seen: Option<SeenMember>,
 }
 
 /// The cluster as seen from this host.
 #[derive(Clone, Debug)]
 pub struct Overview {
-    /// How the process that synchronises this host does; `None` if there is none.
+    /// The state of this host's replicating process. `None` if there is none.
     pub agent: Option<Condition>,
-    /// This host as it is now.
+    /// This host's current status.
     pub here: HostStatus,
-    /// This host has published an end of its audit log that its file does not have. So the file is an older copy, and
+    /// This host has published an audit log entry that its token file lacks. The file is therefore an older copy, and
     /// its agent has not caught up yet.
     pub is_older_copy: bool,
     /// Why etcd could not be reached.
     pub unreachable: Option<String>,
-    /// The last revision at which anybody wrote a record, as far as any member knows.
+    /// The latest revision at which any host wrote a record, according to any member.
     pub newest: i64,
-    /// etcd's own revision, and the member of etcd that reported it.
+    /// etcd's current revision, and the endpoint that reported it.
     pub engine: Option<(i64, String)>,
     pub members: Vec<Row>,
 }
 
-/// Reads the status of all others. Publishes this host's status if it changed, or if the published one is older than
-/// `every`. Success also proves that etcd has a majority. [`Stop::Stranger`]: other members refuse what this host
-/// writes.
+/// Reads the other members' statuses, and publishes this host's if it has changed or is older than `interval`. Success
+/// also proves that etcd has a quorum. Returns [`Stop::Stranger`] if other members reject this host's writes.
 pub async fn publish(
     host: &mut ThisHost<'_>,
     engine: &mut Engine,
@@ -78,7 +78,7 @@ pub async fn publish(
     versions::remember(&host.member, &all.kvs);
     let key = host.member.places.status(host.member.signer.id);
     let old = |(at, status): &(Instant, HostStatus)| {
-        // Each login adds an entry to the audit log. The log's new end alone is no reason to publish a status.
+        // Each login adds an audit log entry, so a change of the log alone does not trigger publishing.
         let (time, audit_head) = (now.time.clone(), now.audit_head.clone());
         let same = HostStatus { time, audit_head, audit_entries: now.audit_entries, ..status.clone() } == now;
         at.elapsed() >= every || !same
@@ -116,7 +116,7 @@ fn judge_others(host: &mut ThisHost<'_>, all: &etcd::RangeResponse, here: &HostS
     Ok(())
 }
 
-/// Reads the status of all members from etcd, over one connection for as many times as needed.
+/// Reads all members' statuses from etcd, reusing one connection.
 pub struct Observer<'a> {
     token: &'a Token,
     config: &'a ClusterConfig,
@@ -129,7 +129,7 @@ impl<'a> Observer<'a> {
         Ok(Observer { token, config, runtime: super::runtime()?, engine: None })
     }
 
-    /// `ActionProhibited`: the token is no member of a cluster.
+    /// Returns the current overview, or `ActionProhibited` if the token is not a member of a cluster.
     pub fn look(&mut self) -> Result<Overview> {
         let own = Membership::new(self.token, &self.config.prefix)?;
         let (found, unreachable) = match self.ask(&own.places.statuses()) {
@@ -151,8 +151,8 @@ impl<'a> Observer<'a> {
         let newest = newest.unwrap_or(0);
         let published = members.iter().find(|row| row.this_host).and_then(|row| row.status.as_ref());
         let is_older_copy = !published.map_or(Ok(true), |status| status.is_in_log(&own.store))?;
-        // The published revision is newer than the position in the file. It does not count if another copy of the file
-        // published it.
+        // The published revision is more recent than the position in the file, but it is ignored if another copy of the
+        // file published it.
         let published = published.filter(|_| !is_older_copy);
         here.revision = published.map_or(0, |status| status.revision).max(here.revision);
         here.refused = agent.as_ref().map_or(0, |agent| agent.refused);
@@ -180,7 +180,8 @@ impl<'a> Observer<'a> {
     }
 }
 
-/// Judges a member. If no process synchronises this host, the time in the member's status tells how old that status is.
+/// Determines a member's sync state. If no process replicates on this host, the age of the member's status is taken
+/// from its timestamp.
 fn judged(row: &Row, here: &HostStatus, newest: i64) -> Standing {
     if row.this_host {
         return standing(Some(here), false, here, newest);

@@ -1,20 +1,20 @@
-//! Why synchronising a host stops, in sentences for people.
+//! The errors that interrupt replication, with their human-readable messages.
 
 use super::engine::Fault;
 use strongroom_base::error::Error;
 
-/// Why synchronising stopped: because of this host, or of etcd.
+/// The reason why replication stopped: a local error, an etcd error, or a membership problem.
 #[derive(Debug)]
 pub enum Stop {
     Host(Error),
     Engine(Fault),
     /// An officer on another member removed this host from the cluster.
     Removed,
-    /// These members do not know this host, and refuse what it writes.
+    /// These members do not recognise this host, and reject its writes.
     Stranger(String),
-    /// The cluster is at the first of these epochs. This host got no secret after the second.
+    /// The cluster's epoch, and the latest epoch whose secret this host has.
     WrongEpoch(u32, u32),
-    /// This member of etcd has nothing of the token.
+    /// The etcd at this endpoint has no data of this token.
     WrongCluster(String),
 }
 

@@ -1,5 +1,5 @@
-//! This host as a process synchronises it. `receive` applies what other members wrote, `send` sends what this host
-//! wrote, and `catch_up` reads what it missed.
+//! The local replica: this host's replication state. `receive` applies other members' changes to it, `send` sends its
+//! changes, and `catch_up` reads what it has missed.
 
 use super::etcd_view::EtcdView;
 use super::membership::Membership;
@@ -9,7 +9,7 @@ use strongroom_base::error::Result;
 use strongroom_token::Token;
 use strongroom_token::store::{Position, ReadRecords};
 
-/// A row of the token file: whether a value was skipped that a later process may accept.
+/// The row of the token file that records whether a value was skipped that a later process may be able to accept.
 const LEFT_OUT: &str = "left-out";
 
 pub struct ThisHost<'a> {
@@ -19,16 +19,16 @@ pub struct ThisHost<'a> {
 }
 
 impl<'a> ThisHost<'a> {
-    /// `ActionProhibited`: the token is no member of a cluster, or this host was removed from it.
+    /// Returns `ActionProhibited` if the token is not a member of a cluster, or this host was removed from it.
     pub fn new(token: &'a Token, prefix: &str) -> Result<ThisHost<'a>> {
         let member = Membership::new(token, prefix)?;
         Ok(ThisHost { etcd: EtcdView::new(&member.store)?, member, report: Report::default() })
     }
 
-    /// Reads everything again if an earlier process of this host skipped something. That process may have been an
-    /// earlier version, or killed before it could accept the value.
+    /// Requests a full resync if an earlier process on this host skipped a value. That process may have been an older
+    /// version, or was killed before it could accept the value.
     pub fn resume(&mut self) -> Result<()> {
-        // The first login makes it, and perhaps nobody ever logged in on this host.
+        // The disk space reserve is normally created by the first login, which may never have happened on this host.
         self.member.store.renew_reserve();
         self.etcd.left_out = self.member.store.local(LEFT_OUT)?.is_some_and(|row| row == [1]);
         if self.etcd.left_out {
@@ -37,13 +37,13 @@ impl<'a> ThisHost<'a> {
         Ok(())
     }
 
-    /// Has everything read again soon. The log then names the reason.
+    /// Requests a full resync, which will be logged with this reason.
     pub fn read_again_because(&mut self, why: impl Into<String>) {
         self.report.read_again_because(why);
         self.etcd.read_again = true;
     }
 
-    /// Stores how far everything was read.
+    /// Stores the position up to which etcd has been read.
     pub fn save(&mut self, position: Position) -> Result<()> {
         if self.member.store.position()? != position {
             self.member.write(|change| {

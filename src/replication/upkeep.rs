@@ -1,31 +1,31 @@
-//! Warns before etcd is full. It is full when its database reaches its quota, and then no host can change anything. The
-//! usual cause is that nobody compacts etcd's history: it has every status that the hosts ever published.
+//! Warns before etcd's database reaches its quota, after which no host can change anything. The usual cause is that
+//! etcd's history is never compacted, so it keeps every status that the hosts ever published.
 //!
-//! The process that synchronises this host looks, and its condition has the warnings for everybody else.
+//! The replicating process runs the checks, and publishes the warnings in its state for other processes.
 
 use super::engine::{Engine, Fault, Result};
 use super::etcd::{KeyValue, StatusResponse};
 use super::this_host::ThisHost;
 use std::time::{Duration, Instant};
 
-/// How often this host looks.
+/// The interval between checks.
 const LOOK: Duration = Duration::from_secs(60);
-/// How many past statuses of this host etcd may have: those of a day, or of five hours in which something changed every
-/// second. etcd that is set up as docs/cluster.md says has those of two hours at most.
+/// The maximum number of this host's past statuses in etcd's history: a day's worth, or five hours' at one change per
+/// second. An etcd that is set up as in docs/cluster.md keeps at most two hours.
 const PAST: i64 = 24 * 60 * 60 / 5;
-/// The part of its quota that etcd's database may take, in percent.
+/// The share of its quota, in percent, at which etcd's database size causes a warning.
 const ROOM: i64 = 75;
 /// The quota of an etcd that was started without `--quota-backend-bytes`.
 const USUAL_QUOTA: i64 = 2 << 30;
 
 #[derive(Default)]
 pub struct Upkeep {
-    /// When this host last looked.
+    /// The time of the last check.
     checked: Option<Instant>,
 }
 
 impl Upkeep {
-    /// Renews the warnings about etcd, once a minute.
+    /// Updates the warnings about etcd, at most once a minute.
     pub async fn check(&mut self, host: &mut ThisHost<'_>, engine: &mut Engine) -> Result<()> {
         if self.checked.is_some_and(|checked| checked.elapsed() < LOOK) {
             return Ok(());
@@ -46,12 +46,12 @@ impl Upkeep {
     }
 }
 
-/// Whether etcd still has more than [`PAST`] statuses of this host under `key`, and does not let this host compact them.
-/// `revision`: etcd's own.
+/// Whether etcd retains more than [`MAX_RETAINED_STATUSES`] statuses of this host under `key`, and does not let this
+/// host compact them. `revision` is etcd's current revision.
 async fn keeps_past(engine: &mut Engine, key: &[u8], revision: i64) -> Result<bool> {
     let version = |status: Option<KeyValue>| status.map_or(0, |status| status.version);
     let published = version(engine.get(key).await?);
-    // Each status has a revision of its own, and other changes have theirs in between.
+    // Other changes take revisions between the statuses, so search backwards in doubling steps.
     let mut back = PAST;
     while published >= PAST && back < 2 * revision {
         let then = match engine.get_at(key, (revision - back).max(1)).await {
@@ -68,7 +68,7 @@ async fn keeps_past(engine: &mut Engine, key: &[u8], revision: i64) -> Result<bo
 
 fn nearly_full(StatusResponse { size, quota }: StatusResponse) -> Option<String> {
     let (limit, whose) = if quota == 0 { (USUAL_QUOTA, "etcd's usual quota") } else { (quota, "its quota") };
-    // A database beyond the usual quota has a larger one.
+    // A database that exceeds the default quota must have a larger one.
     let is_known = quota > 0 || (quota == 0 && size < USUAL_QUOTA);
     (is_known && size / ROOM >= limit / 100).then(|| {
         format!(
@@ -89,7 +89,7 @@ mod tests {
             nearly_full(StatusResponse { size: size_mib << 20, quota: quota_mib << 20 }).is_some()
         };
         assert!(!warns(5_900, 8_000) && warns(6_100, 8_000) && warns(8_001, 8_000));
-        // Versions before 3.6 do not say their quota.
+        // Versions before 3.6 do not report their quota.
         assert!(!warns(1_500, 0) && warns(1_550, 0) && !warns(2_100, 0));
         assert!(!warns(1_000_000, -1), "no limit");
     }

@@ -1,7 +1,8 @@
-//! Which members run a build that is too old to enforce restrictions.
+//! Finds members that run a build too old to enforce restrictions.
 //!
-//! Each member publishes a feature level in its status. This host caches the levels in its token file, because a command that
-//! takes a right away must name such members without waiting for etcd. The cache is advice: no permission depends on it.
+//! Each member publishes a feature level in its status. This host caches the levels in its token file, because a
+//! command that revokes a right must list such members without waiting for etcd. The cache is advisory: no permission
+//! depends on it.
 
 use super::etcd::KeyValue;
 use super::host_status::HostStatus;
@@ -29,7 +30,7 @@ type Levels = BTreeMap<String, u32>;
 pub struct Outdated {
     /// Their last status had a lower level than this build's.
     pub older: Vec<String>,
-    /// This host has seen no status of theirs.
+    /// This host has never seen their status.
     pub unknown: Vec<String>,
 }
 
@@ -51,8 +52,8 @@ pub fn outdated(token: &Token) -> Result<Outdated> {
     Ok(outdated)
 }
 
-/// Caches the levels in these statuses, if they changed. A failure, such as a full disk, must not stop the synchronisation:
-/// the next call tries again.
+/// Caches the feature levels in these statuses, if they changed. A failure, such as a full disk, must not stop
+/// replication, so it is ignored; the next call retries.
 pub(crate) fn remember(own: &Membership<'_>, statuses: &[KeyValue]) {
     let _ = quietly(|| {
         let (before, mut levels) = (cached(&own.store)?, Levels::new());
