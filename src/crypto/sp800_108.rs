@@ -1,5 +1,5 @@
-//! Key derivation by a pseudo-random function: counter, feedback and double-pipeline mode (NIST SP 800-108r1 §4). The
-//! caller decides what goes into each call of the function, and in which order.
+//! The NIST SP 800-108r1 KDF (§4) in counter, feedback and double-pipeline mode. The caller specifies the fields of the
+//! PRF input and their order.
 
 use super::hash::Hmac;
 use super::xcbc::Xcbc;
@@ -48,7 +48,7 @@ impl Prf<'_> {
     }
 }
 
-/// How a number is written: in 1 to 8 bytes, big-endian unless `little`.
+/// The encoding of an integer field: 1 to 8 bytes, big-endian unless `little_endian`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Number {
     pub little: bool,
@@ -71,12 +71,12 @@ impl Number {
     }
 }
 
-/// One piece of the function's input.
+/// One field of the PRF input.
 #[derive(Clone, Copy)]
 pub enum Field<'a> {
-    /// The number of the call, from 1.
+    /// The iteration counter, starting at 1.
     Counter(Number),
-    /// The value that a call of the function takes over from an earlier call. Counter mode has none.
+    /// The chaining value from the previous iteration. Counter mode has none.
     Chain,
     /// The number of bits that are derived: those of all keys, or of all segments.
     Length {
@@ -93,11 +93,11 @@ pub enum Mode<'a> {
     DoublePipeline,
 }
 
-/// Most inputs are no longer, in bytes.
+/// The initial capacity of the PRF input buffer, in bytes. Most inputs fit.
 const USUAL: usize = 128;
 
-/// Makes `whole` the input of one call. Without a `chain`, the fields that change from call to call are left out:
-/// double-pipeline mode starts with this input.
+/// Builds the PRF input for one iteration in `buffer`. Without a `chain`, the fields that vary per iteration are
+/// omitted, which gives the initial value of double-pipeline mode.
 fn input(
     whole: &mut Vec<u8>,
     fields: &[Field],
@@ -119,13 +119,13 @@ fn input(
     Ok(())
 }
 
-/// Derives keys of these lengths in bytes, one after the other. Each begins with a segment of its own (PKCS#11 3.2
-/// §6.42). `KeySizeRange` when a counter or a length does not fit its field.
+/// Derives consecutive keys of these lengths in bytes. Each starts on a new PRF output segment (PKCS#11 3.2 §6.42).
+/// Returns `KeySizeRange` if a counter or length does not fit its field.
 pub fn derive(prf: &Prf, mode: &Mode, fields: &[Field], lengths: &[usize]) -> Result<Secret> {
     let segments: usize = lengths.iter().map(|length| length.div_ceil(prf.length())).sum();
     let bits = [lengths.iter().sum(), segments * prf.length()].map(|bytes: usize| 8 * bytes as u64);
     let mut out = Secret::zeroed(lengths.iter().sum());
-    // The heap wipes it.
+    // The allocator wipes this buffer when it is freed.
     let mut whole = Vec::with_capacity(USUAL);
     let mut chain = match mode {
         Mode::Counter => Secret::default(),

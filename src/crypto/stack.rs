@@ -1,13 +1,13 @@
-//! Room on the stack for the signatures that take most of it: SLH-DSA 153 KiB, ML-DSA 114. Some programs' threads have
-//! less, and those of musl have 128 by default.
+//! Ensures enough stack for post-quantum signatures: SLH-DSA needs 153 KiB, and ML-DSA 114 KiB. Some programs' threads
+//! have less; musl's default is 128 KiB.
 
 use super::guarded::heap;
 
-/// Runs the work here if the thread has room for it, and else on a stack of its own. If there is no memory for that, it
-/// runs here: the thread may have just enough.
+/// Runs `f` on the current stack if enough of it remains, and otherwise on a newly allocated one. If that cannot be
+/// allocated, uses the current stack, which may just suffice.
 pub fn with_room<T>(work: impl FnOnce() -> T) -> T {
     const NEEDED: usize = 256 * 1024;
-    // As much as Rust gives to threads: without optimisation, the same work takes more.
+    // Rust's default thread stack size, because unoptimised builds need more stack.
     const OWN: usize = 2 * 1024 * 1024;
     let is_short = stacker::remaining_stack().is_some_and(|rest| rest < NEEDED);
     if is_short && heap::room_for(2 * OWN).is_ok() { stacker::grow(OWN, work) } else { work() }

@@ -21,8 +21,8 @@ impl Schedule {
     }
 }
 
-/// Whether 24 bytes are a key. They are not if two neighbouring thirds are equal, parity bits aside: that is single
-/// DES.
+/// Whether the bytes are a valid 24-byte key. If two adjacent subkeys are equal, ignoring parity bits, it degenerates
+/// to single DES and is invalid.
 pub fn is_key(value: &[u8]) -> bool {
     let (thirds, rest) = value.as_chunks::<8>();
     let same =
@@ -100,7 +100,7 @@ impl Cmac {
         self.0.update(data);
     }
 
-    /// The tag. The MAC starts anew.
+    /// Returns the tag, and resets the state.
     pub fn finish(&mut self) -> [u8; BLOCK] {
         self.0.finalize_reset().into_bytes().into()
     }

@@ -18,7 +18,7 @@ fn judge(passed: bool, expected: &TestResult, what: std::fmt::Arguments<'_>) {
     }
 }
 
-/// r || s of fixed length from a DER signature, strictly.
+/// Strictly converts a DER signature to fixed-length r || s.
 fn fixed(curve: Curve, signature: &[u8]) -> Option<Vec<u8>> {
     let (mut outer, length) = (Reader::new(signature), curve.field_length());
     let mut pair = Reader::new(outer.take(SEQUENCE)?);

@@ -11,10 +11,9 @@ const PIECE: usize = 16 * BLOCK;
 
 pub struct Xcbc {
     chain: BlockCipher,
-    /// The key of the chain, then the two keys to XOR with the last block: for a whole one, and for one that was filled
-    /// up.
+    /// The subkeys: K1 for the CBC chain, then K2 and K3, which are XORed with a complete or a padded last block.
     keys: Secret,
-    /// The last block so far, which waits for more data or for the end, and how many of its bytes are there.
+    /// The buffered last block. `buffered` is the number of bytes in it.
     waiting: [u8; BLOCK],
     there: usize,
 }

@@ -207,7 +207,7 @@ impl SlotConfig {
         self.cluster.as_ref().is_some_and(|cluster| cluster.background)
     }
 
-    /// For tests: slot 0, with its files in a folder and a low cost for passwords.
+    /// For tests: slot 0, with its files in `directory` and cheap KDF parameters.
     #[cfg(any(test, feature = "testing"))]
     pub fn for_test(folder: &Path) -> SlotConfig {
         SlotConfig {
@@ -248,7 +248,7 @@ pub enum SealConfig {
     /// (`LoadCredentialEncrypted=`): the file of that name in `$CREDENTIALS_DIRECTORY`.
     Credential {
         name: String,
-        /// The value of this variable; `None` if it is not set.
+        /// The value of `$CREDENTIALS_DIRECTORY`; `None` if it is not set.
         folder: Option<PathBuf>,
     },
     /// `passphrase_file`, or the variable `STRONGROOM_SEAL_PASSPHRASE`: Argon2id of a passphrase.
@@ -256,7 +256,7 @@ pub enum SealConfig {
 }
 
 impl SealConfig {
-    /// A credential by its name. Fails if systemd would refuse the name.
+    /// Creates the configuration for a systemd credential. Fails if systemd would reject the name.
     pub fn credential(name: &str) -> Checked<SealConfig> {
         let plain = |c: char| matches!(c, ' '..='~') && !matches!(c, '/' | ':');
         if !(1..=255).contains(&name.len()) || [".", ".."].contains(&name) || !name.chars().all(plain) {

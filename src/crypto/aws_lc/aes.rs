@@ -82,7 +82,7 @@ pub struct BlockCipher {
 }
 
 impl BlockCipher {
-    /// `key` 16, 24 or 32 bytes (`KeySizeRange`); `iv` 16 bytes, none for ECB.
+    /// Starts a cipher. `key` has 16, 24 or 32 bytes (otherwise `KeySizeRange`); `iv` has 16 bytes, or none for ECB.
     pub fn new(mode: Mode, direction: Direction, key: &[u8], iv: &[u8]) -> Result<Self> {
         if iv.len() != if mode == Mode::Ecb { 0 } else { 16 } {
             return Err(Error::MechanismParamInvalid);
@@ -128,8 +128,8 @@ impl BlockCipher {
         Ok(Self { context, left: crate::parts::counter_room(mode, iv) })
     }
 
-    /// `input` and `out` have the same length; whole blocks in ECB and CBC. A CTR whose counter
-    /// would wrap within counter_bits is `DataLenRange`.
+    /// Processes `input` into `out` of the same length; whole blocks in ECB and CBC. Returns `DataLenRange` if a CTR
+    /// counter would wrap within `counter_bits`.
     pub fn update(&mut self, input: &[u8], out: &mut [u8]) -> Result<()> {
         self.left = self.left.checked_sub(input.len() as u128).ok_or(Error::DataLenRange)?;
         self.context.update(input, out)
@@ -158,8 +158,8 @@ impl GcmKey {
         }
     }
 
-    /// `iv` at least one byte, `tag_length` 4..=16. `out` has plain.len() + tag_length bytes:
-    /// ciphertext, then tag.
+    /// Encrypts `plain` into `out`, which receives the ciphertext followed by a tag of `tag_length` (4..=16) bytes.
+    /// `iv` must not be empty.
     pub fn seal(&self, iv: &[u8], aad: &[u8], tag_length: usize, plain: &[u8], out: &mut [u8]) -> Result<()> {
         if tag_length != 16 {
             let out = out.get_mut(..plain.len() + tag_length).ok_or(Error::GeneralError)?;
@@ -187,8 +187,8 @@ impl GcmKey {
         check(code, Error::FunctionFailed)
     }
 
-    /// `input` is ciphertext then tag; `out` has input.len() - tag_length bytes. On
-    /// `EncryptedDataInvalid` `out` holds zeros only.
+    /// Verifies and decrypts `input`, the ciphertext followed by the tag, into `out` of the ciphertext's length. On
+    /// `EncryptedDataInvalid`, `out` is zeroed.
     pub fn open(&self, iv: &[u8], aad: &[u8], tag_length: usize, input: &[u8], out: &mut [u8]) -> Result<()> {
         let special = if tag_length == 16 { None } else { Some(Self::context(&self.key, tag_length)?) };
         let context = special.as_ref().unwrap_or(&self.context);
@@ -214,7 +214,7 @@ impl GcmKey {
         check(code, Error::EncryptedDataInvalid).inspect_err(|_| out.fill(0))
     }
 
-    /// A running encryption; the parts' concatenation equals `seal`'s ciphertext.
+    /// Starts a multi-part encryption, which produces the same ciphertext as `seal`.
     pub fn start_seal(&self, iv: &[u8], aad: &[u8]) -> Result<GcmStream> {
         let mut stream = GcmStream { context: CipherContext::new()?, iv_length: 12 };
         // SAFETY: constant tables; the key has the length that the cipher expects.
@@ -265,7 +265,7 @@ impl GcmStream {
         self.write_tag(tag)
     }
 
-    /// `out` has input.len() bytes.
+    /// Encrypts the next part into `out` of the same length.
     pub fn update(&mut self, input: &[u8], out: &mut [u8]) -> Result<()> {
         self.context.update(input, out)
     }
@@ -276,7 +276,7 @@ impl GcmStream {
         Ok(tag)
     }
 
-    /// The first bytes of the tag: 1 to 16.
+    /// Writes the leading 1 to 16 bytes of the tag.
     fn write_tag(&mut self, tag: &mut [u8]) -> Result<()> {
         let (mut nothing, mut written) = ([0u8; 16], 0);
         // SAFETY: GCM outputs no final bytes; the tag write is at most `tag.len()` bytes.

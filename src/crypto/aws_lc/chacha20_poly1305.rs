@@ -14,7 +14,7 @@ fn context(key: &[u8; 32]) -> Result<AeadContext> {
     not_null(made, Error::HostMemory).map(AeadContext)
 }
 
-/// `out` has plain.len() + [`TAG`] bytes: ciphertext, then tag.
+/// Encrypts `plain` into `out`, which receives the ciphertext followed by a tag of [`TAG`] bytes.
 pub fn seal(key: &[u8; 32], nonce: &[u8; 12], aad: &[u8], plain: &[u8], out: &mut [u8]) -> Result<()> {
     let (context, mut written) = (context(key)?, 0);
     // SAFETY: all lengths are those of the slices; AWS-LC checks the output capacity.
@@ -27,7 +27,8 @@ pub fn seal(key: &[u8; 32], nonce: &[u8; 12], aad: &[u8], plain: &[u8], out: &mu
     check(code, Error::FunctionFailed)
 }
 
-/// `input` is ciphertext then tag; `out` has [`TAG`] bytes less. On `EncryptedDataInvalid` it holds zeros.
+/// Verifies and decrypts `input`, the ciphertext followed by the tag, into `out`, which is [`TAG`] bytes shorter. On
+/// `EncryptedDataInvalid`, `out` is zeroed.
 pub fn open(key: &[u8; 32], nonce: &[u8; 12], aad: &[u8], input: &[u8], out: &mut [u8]) -> Result<()> {
     let (context, mut written) = (context(key)?, 0);
     // SAFETY: as in `seal`.

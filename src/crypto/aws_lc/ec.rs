@@ -166,7 +166,8 @@ impl PrivateKey {
 }
 
 impl PublicKey {
-    /// `point` uncompressed or compressed; not on the curve or infinity is `AttributeValueInvalid`.
+    /// Parses a compressed or uncompressed point. Returns `AttributeValueInvalid` if it is not on the curve, or is
+    /// infinity.
     pub fn new(curve: Curve, point: &[u8]) -> Result<Self> {
         let key = Handle::new(curve)?;
         let point = key.point(point, Error::AttributeValueInvalid)?;
@@ -180,7 +181,8 @@ impl PublicKey {
         self.key.public_point(self.curve)
     }
 
-    /// `SignatureInvalid`, or `SignatureLenRange` when not 2 * field_length bytes.
+    /// Verifies an ECDSA signature. Fails with `SignatureInvalid`, or `SignatureLenRange` if it is not `2 *
+    /// field_length` bytes.
     pub fn verify(&self, prehash: &[u8], signature: &[u8]) -> Result<()> {
         let length = self.curve.field_length();
         if signature.len() != 2 * length {

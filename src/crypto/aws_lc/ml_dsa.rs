@@ -100,7 +100,7 @@ impl PrivateKey {
         Ok(out)
     }
 
-    /// `signature` has the length of the set's signatures.
+    /// Signs a message representative into `signature`, which has the parameter set's signature length.
     pub fn sign(&self, what: &Representative, deterministic: bool, signature: &mut [u8]) -> Result<()> {
         if deterministic {
             let again = || portable::ml_dsa::PrivateKey::from_checked(self.set, &self.expanded()?);
@@ -119,7 +119,7 @@ impl PrivateKey {
 pub struct PublicKey(Handle);
 
 impl PublicKey {
-    /// `AttributeValueInvalid` for another length than the set's.
+    /// Parses a public key. Returns `AttributeValueInvalid` if its length does not match the parameter set.
     pub fn new(set: Set, public: &[u8]) -> Result<Self> {
         // SAFETY: the length is the slice's own.
         let key =

@@ -91,7 +91,8 @@ impl PrivateKey {
         Ok(self.set.public_of(&self.expanded).to_vec())
     }
 
-    /// The shared secret. An altered ciphertext gives another secret; one of another length is `EncryptedDataLenRange`.
+    /// Returns the shared secret. A modified ciphertext yields a different secret (implicit rejection); a wrong length
+    /// is `EncryptedDataLenRange`.
     pub fn decapsulate(&self, ciphertext: &[u8]) -> Result<Secret> {
         if ciphertext.len() != self.set.ciphertext_length() {
             return Err(Error::EncryptedDataLenRange);
@@ -113,7 +114,7 @@ pub struct PublicKey {
 }
 
 impl PublicKey {
-    /// Another length than the set's, or numbers that are not reduced, are `AttributeValueInvalid`.
+    /// Parses a public key. Returns `AttributeValueInvalid` for a wrong length or unreduced coefficients.
     pub fn new(set: Set, public: &[u8]) -> Result<Self> {
         // SAFETY: the length is the slice's own.
         let key = unsafe { aws::EVP_PKEY_kem_new_raw_public_key(number(set), public.as_ptr(), public.len()) };

@@ -13,8 +13,8 @@ owned!(
     aws::BN_CTX_free
 );
 
-/// `base` to the power of `exponent` modulo an odd `modulus`. The result is as long as `modulus`; `base` is smaller.
-/// The time reveals the lengths, but nothing about the numbers.
+/// Computes `base` to the power of `exponent` modulo an odd `modulus`, with `base` below `modulus`. The result is as
+/// long as `modulus`. Timing depends only on the lengths.
 pub fn power(base: &[u8], exponent: &[u8], modulus: &[u8]) -> Result<Secret> {
     let (base, exponent, odd) =
         (Big::from_bytes(base)?, Big::from_bytes(exponent)?, Big::from_bytes(modulus)?);

@@ -62,7 +62,8 @@ pub struct PublicKey {
 }
 
 impl PrivateKey {
-    /// A new key of `bits` (a multiple of 8; the caller checked the range) and exponent.
+    /// Generates a key with a modulus of `bits` bits (a multiple of 8, range-checked by the caller) and this public
+    /// exponent.
     pub fn generate(bits: usize, public_exponent: &[u8]) -> Result<RsaParts> {
         let exponent = Big::from_bytes(public_exponent)?;
         // SAFETY: live handles; the numbers read belong to the key and are copied.
@@ -94,7 +95,7 @@ impl PrivateKey {
         }
     }
 
-    /// Checks that the parts belong together: `AttributeValueInvalid` otherwise.
+    /// Parses a private key. Returns `AttributeValueInvalid` if its components are inconsistent.
     pub fn new(parts: &RsaParts) -> Result<Self> {
         let public = PublicKey::new(&parts.public)?;
         let numbers = [
@@ -117,8 +118,8 @@ impl PrivateKey {
         }
     }
 
-    /// Fills in primes and CRT values from n, e, d when they are absent (`complete` is then called before `new`).
-    /// `AttributeValueInvalid` when n, e, d do not belong together.
+    /// Computes the primes and CRT values from n, e and d, for use before `new` when they are absent. Returns
+    /// `AttributeValueInvalid` if n, e and d are inconsistent.
     pub fn complete(public: &RsaPublic, private_exponent: &Secret) -> Result<RsaParts> {
         portable::rsa::PrivateKey::complete(public, private_exponent)
     }
@@ -136,8 +137,8 @@ impl PrivateKey {
         self.key.run(aws::RSA_sign_raw, aws::RSA_NO_PADDING, input, out, Error::DataInvalid).map(drop)
     }
 
-    /// Type 1 padding over `data` as it is (a DigestInfo, or anything up to length - 11:
-    /// `DataLenRange`), then the private operation.
+    /// Signs `data` with PKCS#1 v1.5 type 1 padding, without hashing it. `data` is a DigestInfo or anything else up to
+    /// `length - 11` bytes; more is `DataLenRange`.
     pub fn sign_pkcs1(&self, data: &[u8], signature: &mut [u8]) -> Result<()> {
         if data.len() + 11 > self.length {
             return Err(Error::DataLenRange);
@@ -147,7 +148,7 @@ impl PrivateKey {
             .map(drop)
     }
 
-    /// EMSA-PSS; `digest` has hash.length() bytes (`DataLenRange`).
+    /// Signs a digest with RSASSA-PSS. Returns `DataLenRange` unless `digest` has `hash.length()` bytes.
     pub fn sign_pss(
         &self,
         hash: Hash,
@@ -161,14 +162,15 @@ impl PrivateKey {
         self.raw(&block, signature)
     }
 
-    /// With implicit rejection: wrong padding is never an error. `crypto::pkcs1` explains this and `lengths`.
+    /// Decrypts PKCS#1 v1.5 with implicit rejection, so wrong padding is never an error. The module `pkcs1` explains
+    /// this and `lengths`.
     pub fn decrypt_pkcs1(&self, input: &[u8], lengths: &[usize]) -> Result<Secret> {
         let mut block = Secret::zeroed(self.length);
         self.raw(input, &mut block)?;
         Ok(pkcs1::unpad_implicit(&block, &self.rejection, input, lengths))
     }
 
-    /// `EncryptedDataInvalid` for every kind of wrong padding alike.
+    /// Decrypts OAEP. Every kind of wrong padding returns the same `EncryptedDataInvalid`.
     pub fn decrypt_oaep(&self, hash: Hash, mgf: Hash, label: &[u8], input: &[u8]) -> Result<Secret> {
         let mut block = Secret::zeroed(self.length);
         self.raw(input, &mut block)?;
@@ -177,7 +179,8 @@ impl PrivateKey {
 }
 
 impl PublicKey {
-    /// Odd modulus of 1024 to 8192 bits, odd exponent from 3, else `AttributeValueInvalid`.
+    /// Parses a public key. Returns `AttributeValueInvalid` unless the modulus is odd with 1024 to 8192 bits, and the
+    /// exponent is odd and at least 3.
     pub fn new(public: &RsaPublic) -> Result<Self> {
         let (n, e) = (Big::from_bytes(&public.modulus)?, Big::from_bytes(&public.public_exponent)?);
         // SAFETY: live numbers, which are copied.
@@ -225,7 +228,8 @@ impl PublicKey {
         self.opened(aws::RSA_PKCS1_PADDING, signature)
     }
 
-    /// `SignatureLenRange` for a wrong length, `SignatureInvalid` otherwise.
+    /// Verifies a PKCS#1 v1.5 signature. Fails with `SignatureLenRange` for a wrong length, and `SignatureInvalid`
+    /// otherwise.
     pub fn verify_pkcs1(&self, data: &[u8], signature: &[u8]) -> Result<()> {
         if self.recover_pkcs1(signature)? == data { Ok(()) } else { Err(Error::SignatureInvalid) }
     }
@@ -242,7 +246,8 @@ impl PublicKey {
         pkcs1::verify_pss(hash, mgf, salt_length, digest, self.bits, &mut block)
     }
 
-    /// `out` has `length` bytes; `data` over length - 11 is `DataLenRange`.
+    /// Encrypts with PKCS#1 v1.5 padding into `out` of `length` bytes. Returns `DataLenRange` if `data` exceeds
+    /// `length - 11`.
     pub fn encrypt_pkcs1(&self, data: &[u8], out: &mut [u8]) -> Result<()> {
         self.key.run(aws::RSA_encrypt, aws::RSA_PKCS1_PADDING, data, out, Error::DataLenRange).map(drop)
     }

@@ -1,4 +1,4 @@
-//! The groups, and both implementations of modular exponentiation.
+//! Tests of the Diffie-Hellman groups, and of modular exponentiation in both backends.
 
 use super::*;
 use crate::portable;

@@ -169,7 +169,7 @@ pub struct BlockCipher {
 }
 
 impl BlockCipher {
-    /// `key` 16, 24 or 32 bytes (`KeySizeRange`); `iv` 16 bytes, none for ECB.
+    /// Starts a cipher. `key` has 16, 24 or 32 bytes (otherwise `KeySizeRange`); `iv` has 16 bytes, or none for ECB.
     pub fn new(mode: Mode, direction: Direction, key: &[u8], iv: &[u8]) -> Result<Self> {
         if iv.len() != if mode == Mode::Ecb { 0 } else { 16 } {
             return Err(Error::MechanismParamInvalid);
@@ -253,15 +253,15 @@ impl GcmKey {
         Ok(Self { hash: GHash::new(&subkey[0]), schedule })
     }
 
-    /// `iv` at least one byte, `tag_length` 4..=16. `out` has plain.len() + tag_length bytes:
-    /// ciphertext, then tag.
+    /// Encrypts `plain` into `out`, which receives the ciphertext followed by a tag of `tag_length` (4..=16) bytes.
+    /// `iv` must not be empty.
     pub fn seal(&self, iv: &[u8], aad: &[u8], tag_length: usize, plain: &[u8], out: &mut [u8]) -> Result<()> {
         let out = out.get_mut(..plain.len() + tag_length).ok_or(Error::GeneralError)?;
         self.start_seal(iv, aad)?.seal(plain, out)
     }
 
-    /// `input` is ciphertext then tag; `out` has input.len() - tag_length bytes. On
-    /// `EncryptedDataInvalid` `out` holds zeros only.
+    /// Verifies and decrypts `input`, the ciphertext followed by the tag, into `out` of the ciphertext's length. On
+    /// `EncryptedDataInvalid`, `out` is zeroed.
     pub fn open(&self, iv: &[u8], aad: &[u8], tag_length: usize, input: &[u8], out: &mut [u8]) -> Result<()> {
         out.fill(0);
         let (body, tag) = input.split_at_checked(out.len()).ok_or(Error::EncryptedDataInvalid)?;
@@ -275,7 +275,7 @@ impl GcmKey {
         Ok(())
     }
 
-    /// A running encryption; the parts' concatenation equals `seal`'s ciphertext.
+    /// Starts a multi-part encryption, which produces the same ciphertext as `seal`.
     pub fn start_seal(&self, iv: &[u8], aad: &[u8]) -> Result<GcmStream> {
         if iv.is_empty() {
             return Err(Error::MechanismParamInvalid);
@@ -333,7 +333,7 @@ impl GcmStream {
         Ok(())
     }
 
-    /// `out` has input.len() bytes.
+    /// Encrypts the next part into `out` of the same length.
     pub fn update(&mut self, input: &[u8], out: &mut [u8]) -> Result<()> {
         if input.len() != out.len() {
             return Err(Error::GeneralError);

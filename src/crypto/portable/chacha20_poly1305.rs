@@ -7,7 +7,7 @@ use strongroom_base::error::{Error, Result};
 /// Bytes of a tag.
 pub const TAG: usize = 16;
 
-/// `out` has plain.len() + [`TAG`] bytes: ciphertext, then tag.
+/// Encrypts `plain` into `out`, which receives the ciphertext followed by a tag of [`TAG`] bytes.
 pub fn seal(key: &[u8; 32], nonce: &[u8; 12], aad: &[u8], plain: &[u8], out: &mut [u8]) -> Result<()> {
     let (body, tag) = out.split_at_mut_checked(plain.len()).ok_or(Error::GeneralError)?;
     let data = InOutBuf::new(plain, body).map_err(|_| Error::GeneralError)?;
@@ -18,7 +18,8 @@ pub fn seal(key: &[u8; 32], nonce: &[u8; 12], aad: &[u8], plain: &[u8], out: &mu
     Ok(())
 }
 
-/// `input` is ciphertext then tag; `out` has [`TAG`] bytes less. On `EncryptedDataInvalid` it holds zeros.
+/// Verifies and decrypts `input`, the ciphertext followed by the tag, into `out`, which is [`TAG`] bytes shorter. On
+/// `EncryptedDataInvalid`, `out` is zeroed.
 pub fn open(key: &[u8; 32], nonce: &[u8; 12], aad: &[u8], input: &[u8], out: &mut [u8]) -> Result<()> {
     let (body, tag) = input.split_at_checked(out.len()).ok_or(Error::EncryptedDataInvalid)?;
     let tag = Tag::try_from(tag).map_err(|_| Error::EncryptedDataInvalid)?;

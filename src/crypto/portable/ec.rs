@@ -1,6 +1,5 @@
-//! Short Weierstrass curves by RustCrypto. In a build with AWS-LC the library has only secp256k1 from here. The others
-//! are then compiled only for the differential tests, because the linker could not find out that the library does not
-//! use them.
+//! Short Weierstrass curves through RustCrypto. A build with AWS-LC uses only secp256k1 from here. The other curves are
+//! then compiled only for the differential tests, because the linker cannot detect that they are unused.
 
 use crate::{Curve, Secret};
 use ecdsa::signature::hazmat::{PrehashSigner, PrehashVerifier};
@@ -21,7 +20,8 @@ macro_rules! curves {
         }
 
         impl PrivateKey {
-            /// `scalar` may be shorter or have leading zeros; out of 1..n is `AttributeValueInvalid`.
+            /// Parses a private scalar, which may be short or have leading zeros. Returns `AttributeValueInvalid`
+            /// outside 1..n.
             pub fn new(curve: Curve, scalar: &[u8]) -> Result<Self> {
                 let scalar = fixed(curve, scalar)?;
                 match curve {
@@ -67,7 +67,8 @@ macro_rules! curves {
         }
 
         impl PublicKey {
-            /// `point` uncompressed or compressed; not on the curve or infinity is `AttributeValueInvalid`.
+            /// Parses a compressed or uncompressed point. Returns `AttributeValueInvalid` if it is not on the curve, or
+            /// is infinity.
             pub fn new(curve: Curve, point: &[u8]) -> Result<Self> {
                 match curve {
                     $($(#[$when])* Curve::$name => {
@@ -86,7 +87,8 @@ macro_rules! curves {
                 }
             }
 
-            /// `SignatureInvalid`, or `SignatureLenRange` when not 2 * field_length bytes.
+            /// Verifies an ECDSA signature. Fails with `SignatureInvalid`, or `SignatureLenRange` if it is not `2 *
+            /// field_length` bytes.
             pub fn verify(&self, prehash: &[u8], signature: &[u8]) -> Result<()> {
                 match self {
                     $($(#[$when])* Self::$name(key, _) => {

@@ -124,7 +124,7 @@ impl PrivateKey {
         Ok(with_room(|| self.0.public()))
     }
 
-    /// `signature` has the length of the set's signatures.
+    /// Signs a message representative into `signature`, which has the parameter set's signature length.
     pub fn sign(&self, what: &Representative, deterministic: bool, signature: &mut [u8]) -> Result<()> {
         let made = with_room(|| self.0.sign(what, deterministic)).ok_or(Error::FunctionFailed)?;
         if made.len() != signature.len() {
@@ -138,7 +138,7 @@ impl PrivateKey {
 pub struct PublicKey(Box<dyn Verifies>);
 
 impl PublicKey {
-    /// `AttributeValueInvalid` for another length than the set's.
+    /// Parses a public key. Returns `AttributeValueInvalid` if its length does not match the parameter set.
     pub fn new(set: Set, public: &[u8]) -> Result<Self> {
         let key = with_room(|| match set {
             Set::MlDsa44 => verifying::<MlDsa44>(public),

@@ -110,7 +110,8 @@ impl PrivateKey {
         Ok(self.key.public())
     }
 
-    /// The shared secret. An altered ciphertext gives another secret; one of another length is `EncryptedDataLenRange`.
+    /// Returns the shared secret. A modified ciphertext yields a different secret (implicit rejection); a wrong length
+    /// is `EncryptedDataLenRange`.
     pub fn decapsulate(&self, ciphertext: &[u8]) -> Result<Secret> {
         self.key.decapsulate(ciphertext).ok_or(Error::EncryptedDataLenRange)
     }
@@ -122,7 +123,7 @@ pub struct PublicKey {
 }
 
 impl PublicKey {
-    /// Another length than the set's, or numbers that are not reduced, are `AttributeValueInvalid`.
+    /// Parses a public key. Returns `AttributeValueInvalid` for a wrong length or unreduced coefficients.
     pub fn new(set: Set, bytes: &[u8]) -> Result<Self> {
         public(set, bytes).map(|key| Self { set, key }).ok_or(Error::AttributeValueInvalid)
     }

@@ -6,8 +6,8 @@ use crypto_bigint::{BoxedUint, Odd};
 use strongroom_base::error::{Error, Result};
 use zeroize::Zeroize;
 
-/// `base` to the power of `exponent` modulo an odd `modulus`. The result is as long as `modulus`; `base` is smaller.
-/// The time reveals the lengths, but nothing about the numbers.
+/// Computes `base` to the power of `exponent` modulo an odd `modulus`, with `base` below `modulus`. The result is as
+/// long as `modulus`. Timing depends only on the lengths.
 pub fn power(base: &[u8], exponent: &[u8], modulus: &[u8]) -> Result<Secret> {
     let number = |bytes: &[u8], length: usize| {
         BoxedUint::from_be_slice(bytes, 8 * length as u32).map_err(|_| Error::GeneralError)

@@ -64,14 +64,15 @@ pub(super) fn parts_of(key: &LibraryPrivateKey) -> Result<RsaParts> {
 }
 
 impl PrivateKey {
-    /// A new key of `bits` (a multiple of 8; the caller checked the range) and exponent.
+    /// Generates a key with a modulus of `bits` bits (a multiple of 8, range-checked by the caller) and this public
+    /// exponent.
     pub fn generate(bits: usize, public_exponent: &[u8]) -> Result<RsaParts> {
         let key = LibraryPrivateKey::new_with_exp(&mut getrandom::SysRng, bits, number(public_exponent))
             .map_err(|e| Error::FunctionFailed.because(e))?;
         parts_of(&key)
     }
 
-    /// Checks that the parts belong together: `AttributeValueInvalid` otherwise.
+    /// Parses a private key. Returns `AttributeValueInvalid` if its components are inconsistent.
     pub fn new(parts: &RsaParts) -> Result<Self> {
         PublicKey::new(&parts.public)?;
         let primes = vec![number(&parts.prime_1), number(&parts.prime_2)];
@@ -88,8 +89,8 @@ impl PrivateKey {
         Ok(Self { length: parts.public.modulus.len(), rejection: parts.rejection_key(), key })
     }
 
-    /// Fills in primes and CRT values from n, e, d when they are absent (`complete` is then called
-    /// before `new`). `AttributeValueInvalid` when n, e, d do not belong together.
+    /// Computes the primes and CRT values from n, e and d, for use before `new` when they are absent. Returns
+    /// `AttributeValueInvalid` if n, e and d are inconsistent.
     pub fn complete(public: &RsaPublic, private_exponent: &Secret) -> Result<RsaParts> {
         PublicKey::new(public)?;
         let (n, e, d) = (number(&public.modulus), number(&public.public_exponent), number(private_exponent));
@@ -112,14 +113,14 @@ impl PrivateKey {
         write(&output, out)
     }
 
-    /// Type 1 padding over `data` as it is (a DigestInfo, or anything up to length - 11:
-    /// `DataLenRange`), then the private operation.
+    /// Signs `data` with PKCS#1 v1.5 type 1 padding, without hashing it. `data` is a DigestInfo or anything else up to
+    /// `length - 11` bytes; more is `DataLenRange`.
     pub fn sign_pkcs1(&self, data: &[u8], signature: &mut [u8]) -> Result<()> {
         let block = pkcs1::pad_type_1(data, self.length)?;
         self.raw(&block, signature)
     }
 
-    /// EMSA-PSS; `digest` has hash.length() bytes (`DataLenRange`).
+    /// Signs a digest with RSASSA-PSS. Returns `DataLenRange` unless `digest` has `hash.length()` bytes.
     pub fn sign_pss(
         &self,
         hash: Hash,
@@ -133,14 +134,15 @@ impl PrivateKey {
         self.raw(&block, signature)
     }
 
-    /// With implicit rejection: wrong padding is never an error. `crypto::pkcs1` explains this and `lengths`.
+    /// Decrypts PKCS#1 v1.5 with implicit rejection, so wrong padding is never an error. The module `pkcs1` explains
+    /// this and `lengths`.
     pub fn decrypt_pkcs1(&self, input: &[u8], lengths: &[usize]) -> Result<Secret> {
         let mut block = Secret::zeroed(self.length);
         self.raw(input, &mut block)?;
         Ok(pkcs1::unpad_implicit(&block, &self.rejection, input, lengths))
     }
 
-    /// `EncryptedDataInvalid` for every kind of wrong padding alike.
+    /// Decrypts OAEP. Every kind of wrong padding returns the same `EncryptedDataInvalid`.
     pub fn decrypt_oaep(&self, hash: Hash, mgf: Hash, label: &[u8], input: &[u8]) -> Result<Secret> {
         let mut block = Secret::zeroed(self.length);
         self.raw(input, &mut block)?;
@@ -149,7 +151,8 @@ impl PrivateKey {
 }
 
 impl PublicKey {
-    /// Odd modulus of 1024 to 8192 bits, odd exponent from 3, else `AttributeValueInvalid`.
+    /// Parses a public key. Returns `AttributeValueInvalid` unless the modulus is odd with 1024 to 8192 bits, and the
+    /// exponent is odd and at least 3.
     pub fn new(public: &RsaPublic) -> Result<Self> {
         let key = LibraryPublicKey::new(number(&public.modulus), number(&public.public_exponent))
             .map_err(|e| Error::AttributeValueInvalid.because(e))?;
@@ -168,7 +171,7 @@ impl PublicKey {
         write(&rsa_encrypt(&self.key, &input).map_err(|e| Error::FunctionFailed.because(e))?, out)
     }
 
-    /// The block inside a signature: `SignatureLenRange` or `SignatureInvalid`.
+    /// Recovers the padded block from a signature. Fails with `SignatureLenRange` or `SignatureInvalid`.
     fn opened(&self, signature: &[u8]) -> Result<Vec<u8>> {
         if signature.len() != self.length {
             return Err(Error::SignatureLenRange);
@@ -184,7 +187,8 @@ impl PublicKey {
         pkcs1::unpad_type_1(&block).map(<[u8]>::to_vec).ok_or(Error::SignatureInvalid)
     }
 
-    /// `SignatureLenRange` for a wrong length, `SignatureInvalid` otherwise.
+    /// Verifies a PKCS#1 v1.5 signature. Fails with `SignatureLenRange` for a wrong length, and `SignatureInvalid`
+    /// otherwise.
     pub fn verify_pkcs1(&self, data: &[u8], signature: &[u8]) -> Result<()> {
         let block = self.opened(signature)?;
         if pkcs1::pad_type_1(data, self.length)? == block { Ok(()) } else { Err(Error::SignatureInvalid) }
@@ -202,7 +206,8 @@ impl PublicKey {
         pkcs1::verify_pss(hash, mgf, salt_length, digest, self.key.n().bit_width() as usize, &mut block)
     }
 
-    /// `out` has `length` bytes; `data` over length - 11 is `DataLenRange`.
+    /// Encrypts with PKCS#1 v1.5 padding into `out` of `length` bytes. Returns `DataLenRange` if `data` exceeds
+    /// `length - 11`.
     pub fn encrypt_pkcs1(&self, data: &[u8], out: &mut [u8]) -> Result<()> {
         self.raw(&pkcs1::pad_type_2(data, self.length)?, out)
     }

@@ -1,5 +1,6 @@
-//! A vector of NIST's whose randomness no caller in C can choose, and a comparison with another implementation
-//! (`fips205`). In pkcs11-tests, `slh_dsa.rs` has every set, and `vectors.rs` all other vectors.
+//! Tests SLH-DSA against a NIST vector whose randomness cannot be set through PKCS#11, and against another
+//! implementation (`fips205`). In pkcs11-tests, `slh_dsa.rs` covers every parameter set, and `vectors.rs` all other
+//! vectors.
 
 use super::*;
 use crate::Hash;

@@ -1,4 +1,4 @@
-//! What the configuration file may contain, and what is refused.
+//! Tests of configuration parsing and validation.
 
 use super::file::File;
 use super::place::find;

@@ -19,8 +19,8 @@ fn stream(key: &Key, params: Params, mode: Mode, direction: Direction) -> Result
     Ok(Box::new(Stream(move |input: &[u8], out: &mut [u8]| cipher.update(input, out))))
 }
 
-/// CCM. Its first step needs the length of the data, so parts are collected, and must be as long as the parameter says.
-/// `wraps`: the data is a key, whose length the parameter does not give (§6.13.4).
+/// Starts AES-CCM. It needs the data length up front, so input is buffered and must match the length in the parameter.
+/// With `wraps`, the data is a key, whose length the parameter does not specify (§6.13.4).
 fn aes_ccm(key: Arc<Key>, params: Params, direction: Direction, wraps: bool) -> Result<Box<dyn Transform>> {
     let Params::Ccm { data_length, nonce, aad, tag_length } = params else {
         return Err(Error::MechanismParamInvalid);
@@ -62,7 +62,7 @@ fn aes_ccm(key: Arc<Key>, params: Params, direction: Direction, wraps: bool) -> 
     })
 }
 
-/// GMAC: GCM's tag over additional data alone. The data takes that place, so the parameter may have none.
+/// Starts GMAC: the GCM tag over additional data only. The input is that data, so the parameter must not contain any.
 fn gmac(key: Arc<Key>, params: Params) -> Result<Box<dyn Transform>> {
     let Params::Gcm { iv, aad, tag_bits } = params else { return Err(Error::MechanismParamInvalid) };
     check_gcm(&iv, tag_bits)?;

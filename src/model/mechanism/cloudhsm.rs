@@ -1,6 +1,6 @@
-//! AWS CloudHSM's own mechanism numbers, for programs written for it (`include/strongroom.h`). Most are second numbers
-//! of standard mechanisms. Two mechanisms differ from the standard: AES-GCM puts the IV, which the token makes, before
-//! the ciphertext, and SP 800-108 has a parameter of its own.
+//! AWS CloudHSM's vendor-defined mechanisms, for programs written for it (`include/strongroom.h`). Most are aliases of
+//! standard mechanisms. Two differ from the standard: AES-GCM prepends a token-generated IV to the ciphertext, and SP
+//! 800-108 has a different parameter structure.
 
 use super::aes::{wrap_filled_more, wrap_key_plain, wrap_padded, wrap_plain};
 use super::kdf::{BASES, SIZES, sp800_108_of_any};

@@ -42,7 +42,7 @@ impl Mac {
         BlockCipher::new(Mode::Ecb, direction, self.key.value(), &[])?.update(&input[..], &mut block[..])
     }
 
-    /// The block that stands for all data before the last block. Uses up the running state.
+    /// Computes the single block that is equivalent to all data before the last block. Consumes the running state.
     fn before(&mut self) -> Result<Block> {
         let mut subkey = Block::default();
         self.run(Direction::Encrypt, &mut subkey)?;
@@ -60,7 +60,7 @@ impl Mac {
     }
 }
 
-/// Times two in the field of SP 800-38B §6.1.
+/// Multiplies by two in the field of SP 800-38B §6.1.
 fn doubled(block: &Block) -> Block {
     let number = u128::from_be_bytes(**block);
     Zeroizing::new(((number << 1) ^ (0x87 * (number >> 127))).to_be_bytes())
@@ -107,7 +107,7 @@ impl Resumable for Mac {
     }
 }
 
-/// `cut`: the parameter gives the MAC's length.
+/// Starts a CMAC. With `truncate`, the parameter specifies the MAC's length.
 pub(super) fn cmac(key: Arc<Key>, params: Params, cut: bool) -> Result<Box<dyn Transform>> {
     let length = match params {
         Params::None if !cut => BLOCK,

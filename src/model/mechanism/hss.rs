@@ -1,4 +1,5 @@
-//! HSS/LMS (PKCS#11 3.2 §6.65, RFC 8554). It only verifies: firmware and the like, which is signed elsewhere.
+//! HSS/LMS signature verification (PKCS#11 3.2 §6.65, RFC 8554), for firmware and similar data that is signed
+//! elsewhere. Signing is not supported.
 
 use super::operation::WholeVerify;
 use super::{Material, Mechanism, Shape, row};

@@ -13,8 +13,8 @@ use strongroom_crypto::hash::Hmac;
 use strongroom_crypto::sp800_108::{Field, Mode, Number, Prf as Keyed, derive};
 use strongroom_crypto::xcbc::BLOCK;
 
-/// A key for AES-CMAC or AES-XCBC, which take 16 bytes. From a key of another length, the function itself makes one
-/// under a key of zeros (RFC 4434 §2, RFC 4615 §3).
+/// Converts a key of any length to the 16 bytes that AES-CMAC and AES-XCBC need, by running the PRF over it with an
+/// all-zero key (RFC 4434 §2, RFC 4615 §3).
 fn fitted(key: &[u8], of_zeros: &Keyed) -> Result<Secret> {
     if key.len() == BLOCK { Ok(key.into()) } else { of_zeros.run(key) }
 }
@@ -33,7 +33,7 @@ fn under<T>(prf: Prf, key: &[u8], work: impl FnOnce(&Keyed) -> Result<T>) -> Res
     }
 }
 
-/// The parameter, and the bytes that the function runs over: the values of keys, then data.
+/// Returns the IKE parameters and the PRF input: the key values followed by the data.
 fn parameter_and_data(params: Params) -> Result<(Ike, Secret)> {
     let Params::Ike(ike) = params else { return Err(Error::MechanismParamInvalid) };
     let mut parts = ike.keys.iter().map(|key| key.bytes()).collect::<Result<Vec<_>>>()?;

@@ -165,7 +165,7 @@ pub enum Params {
         context: Vec<u8>,
         hash: Option<Hash>,
     },
-    /// Which halves of HKDF run, and the salt (`None`: zeros).
+    /// Which steps of HKDF run, and the salt (`None`: zeros).
     Hkdf {
         extract: bool,
         expand: bool,

@@ -58,7 +58,7 @@ macro_rules! parameter_sets {
             }
         }
 
-        /// Checks an imported key, and returns the attributes that follow from it.
+        /// Validates an imported key, and returns its computed attributes.
         pub(super) fn examine(object: &Object) -> Result<Material> {
             let set = parameter_set(object)?;
             if object.class() == CKO_PUBLIC_KEY {
@@ -97,8 +97,8 @@ pub(super) fn parts(object: &Object) -> SeedAndValue {
     SeedAndValue::of(object.bytes(CKA_SEED), object.bytes(CKA_VALUE))
 }
 
-/// The material of a private key from its parts. `TemplateIncomplete` without seed and value, `AttributeValueInvalid`
-/// for parts that do not belong together.
+/// Builds the material of a private key from its seed or expanded key. Returns `TemplateIncomplete` if both are
+/// missing, and `AttributeValueInvalid` if the components are inconsistent.
 pub(super) fn private_key<K: Seeded>(set: K::Set, parts: SeedAndValue) -> Result<Material> {
     let key = match (&parts.seed, &parts.value) {
         (Some(seed), _) => K::from_seed(set, seed)?,

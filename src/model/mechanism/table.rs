@@ -5,8 +5,8 @@ use cryptoki_sys::*;
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
-/// The mechanisms of other products, to compare with: `ci/mechanisms` writes these files. A line is `CKM_NAME: what it
-/// can do`, or `CKM_THEIRS = CKM_OURS: …` where the product has a number of its own.
+/// The mechanisms of other products, for comparison; `ci/mechanisms` writes these files. A line is `CKM_NAME:
+/// operations`, or `CKM_THEIRS = CKM_OURS: …` where the product uses a vendor-defined number.
 const PEERS: [(&str, &str); 3] = [
     ("SoftHSM2", include_str!("../../../pkcs11-tests/peers/softhsm2.txt")),
     ("Kryoptic", include_str!("../../../pkcs11-tests/peers/kryoptic.txt")),

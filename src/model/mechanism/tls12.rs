@@ -1,11 +1,11 @@
-//! Derives TLS 1.2's keys (PKCS#11 3.2 §6.40; RFC 5246, 5705, 7627). Master secrets and key blocks stay in the token.
-//! TLS 1.0 and 1.1 (CKM_TLS_PRF) are not here.
+//! TLS 1.2 key derivation (PKCS#11 3.2 §6.40; RFC 5246, 5705, 7627). Master secrets and key blocks stay in the token.
+//! TLS 1.0 and 1.1 (CKM_TLS_PRF) are not supported.
 //!
 //! The caller receives two things in the clear, and neither may reveal keys:
-//! - Initialisation vectors are the end of the key block. Whoever asks for shorter keys gets bytes of keys as vectors
-//!   (the standard warns of it), so CKM_TLS12_KEY_AND_MAC_DERIVE needs the switch `tls_vectors`.
-//! - The version is the beginning of a pre-master secret. It is returned only if it is a version, and only of session
-//!   objects, as the secrets of handshakes are.
+//! - IVs come from the end of the key block. A caller that requests shorter keys receives key bytes as IVs (the
+//!   standard warns of this), so CKM_TLS12_KEY_AND_MAC_DERIVE needs the switch `tls_vectors`.
+//! - The protocol version is the start of a pre-master secret. It is returned only if it is a valid version, and only
+//!   for session objects, which handshake secrets are.
 
 use super::operation::{MacVerify, Whole};
 use super::params::TlsSecret;

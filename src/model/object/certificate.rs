@@ -7,10 +7,10 @@ use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Hash;
 use strongroom_crypto::der::{GENERALIZED_TIME, INTEGER, OCTET_STRING, OID, Reader, SEQUENCE, UTC_TIME};
 
-/// Fills CKA_SUBJECT, CKA_ISSUER, CKA_SERIAL_NUMBER, CKA_PUBLIC_KEY_INFO and CKA_CHECK_VALUE from CKA_VALUE where
-/// they are absent or empty. An empty check value stays empty: the caller declined it. If the value is no X.509
-/// certificate, only the check value is filled. Without a value `TemplateIncomplete`, unless CKA_URL and both key
-/// hashes say where to find it (§4.6.3).
+/// Fills in CKA_SUBJECT, CKA_ISSUER, CKA_SERIAL_NUMBER, CKA_PUBLIC_KEY_INFO and CKA_CHECK_VALUE from CKA_VALUE where
+/// they are absent or empty. An empty check value stays empty, because the caller declined it. If the value is not an
+/// X.509 certificate, only the check value is set. Returns `TemplateIncomplete` without a value, unless CKA_URL and
+/// both key hashes locate it (§4.6.3).
 pub fn fill(object: &mut Object) -> Result<()> {
     let value = object.bytes(CKA_VALUE).to_vec();
     if value.is_empty() {

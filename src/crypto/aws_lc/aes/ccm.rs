@@ -44,8 +44,8 @@ fn start(
     Ok(context)
 }
 
-/// `out` has plain.len() + tag_length bytes: ciphertext, then tag. `MechanismParamInvalid` for lengths that CCM does
-/// not have, `DataLenRange` for more data than a nonce of this length allows.
+/// Encrypts `plain` into `out`, which receives the ciphertext followed by the tag. Returns `MechanismParamInvalid` for
+/// an invalid nonce or tag length, and `DataLenRange` for more data than the nonce length allows.
 pub fn seal(
     key: &[u8],
     nonce: &[u8],
@@ -70,7 +70,8 @@ pub fn seal(
     }
 }
 
-/// `input` is ciphertext then tag. `EncryptedDataInvalid` if the tag is wrong.
+/// Verifies and decrypts `input`, the ciphertext followed by the tag. Returns `EncryptedDataInvalid` if the tag is
+/// wrong.
 pub fn open(key: &[u8], nonce: &[u8], aad: &[u8], tag_length: usize, input: &[u8]) -> Result<Secret> {
     let length = input.len().checked_sub(tag_length).ok_or(Error::EncryptedDataLenRange)?;
     let (body, tag) = input.split_at(length);

@@ -41,7 +41,8 @@ impl WrappingKey {
         Ok(out)
     }
 
-    /// `EncryptedDataInvalid` for a failed check, `EncryptedDataLenRange` for an impossible length.
+    /// Unwraps a key. Returns `EncryptedDataInvalid` if the integrity check fails, and `EncryptedDataLenRange` for an
+    /// impossible length.
     pub fn unwrap(&self, padded: bool, wrapped: &[u8]) -> Result<Secret> {
         if !wrapped.len().is_multiple_of(8) || wrapped.len() < if padded { 16 } else { 24 } {
             return Err(Error::EncryptedDataLenRange);

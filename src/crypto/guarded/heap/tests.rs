@@ -19,7 +19,7 @@ fn layout(size: usize) -> Layout {
     Layout::from_size_align(size, 16).unwrap()
 }
 
-/// A block of the heap, every byte `byte`.
+/// Allocates a block and fills it with `byte`.
 fn filled(size: usize, byte: u8) -> *mut u8 {
     // SAFETY: the layout is not empty.
     unsafe {
@@ -31,19 +31,19 @@ fn filled(size: usize, byte: u8) -> *mut u8 {
 }
 
 fn holds(start: *mut u8, size: usize, byte: u8) -> bool {
-    // SAFETY: the tests look at memory that they have.
+    // SAFETY: the tests only read memory that they own.
     unsafe { std::slice::from_raw_parts(start, size) }.iter().all(|has| *has == byte)
 }
 
 fn free(start: *mut u8, size: usize) {
-    // SAFETY: from `filled`, given back once.
+    // SAFETY: from `alloc_filled`, freed once.
     unsafe { dealloc(start, layout(size)) }
 }
 
-/// Runs `look` in a forked child, which has a single thread, and fails unless it returns true.
+/// Runs `check` in a forked child, which has a single thread, and fails unless it returns true.
 fn in_a_child(look: impl FnOnce() -> bool) {
     let held = crate::guarded::fork_guard();
-    // SAFETY: the child looks, and leaves without coming back here.
+    // SAFETY: the child runs the check and exits without returning from this function.
     let child = unsafe { libc::fork() };
     drop(held);
     if child == 0 {
@@ -82,7 +82,7 @@ fn aws_lc_has_its_blocks_here() {
     }
 }
 
-/// Freed memory holds nothing of what was there, whoever gets it next.
+/// Freed memory retains none of its previous contents.
 #[test]
 fn what_is_freed_is_wiped() {
     for size in SIZES.into_iter().filter(|size| (16..=LARGEST).contains(size)) {
@@ -127,7 +127,7 @@ fn alignments_are_kept_and_zeros_are_zero() {
     }
 }
 
-/// Many threads at once, whose blocks are freed by others: none is given out twice, and none is lost.
+/// Many threads allocate blocks that another thread frees. No block is handed out twice or leaked.
 #[test]
 fn threads_share_the_heap() {
     let (give, take) = mpsc::sync_channel::<(usize, usize, u8)>(300);
@@ -211,7 +211,7 @@ fn unused_segments_are_given_back() {
     });
 }
 
-/// Memory belongs to whom it was given for, whoever frees it.
+/// Memory is credited to the owner that allocated it, whichever thread frees it.
 #[test]
 fn no_owner_has_more_than_a_share() {
     const MIB: usize = 1 << 20;

@@ -22,8 +22,9 @@ fn run(schedule: &Schedule, direction: Direction, blocks: &mut [Block], tweaks: 
     blocks.iter_mut().zip(tweaks).for_each(|(block, tweak)| xor(block, tweak));
 }
 
-/// `key`: two AES keys of 16 or 32 bytes, which differ (`KeySizeRange`); `unit`: the data unit's number, little-endian.
-/// `input` has 16 to 2^24 bytes (`DataLenRange`), and `out` as many.
+/// Encrypts or decrypts one data unit. `key` is two different AES keys of 16 or 32 bytes (otherwise `KeySizeRange`),
+/// and `unit` is the little-endian data unit number. `input` has 16 to 2^24 bytes (otherwise `DataLenRange`), and `out`
+/// the same length.
 pub fn run_unit(
     direction: Direction,
     key: &[u8],

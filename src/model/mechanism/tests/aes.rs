@@ -1,4 +1,4 @@
-//! AES: the standards' examples, and what each mode must refuse.
+//! Tests of the AES mechanisms: published examples, and invalid input for each mode.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! Diffie-Hellman: agreement in each group, published values, what must be refused.
+//! Tests of Diffie-Hellman: key agreement, published vectors, and invalid input.
 
 use super::params::Input;
 use super::*;
@@ -74,7 +74,7 @@ fn strange_groups_and_values_are_refused() {
         number[255] -= by;
         number
     };
-    // -2 is no square, so it is outside the subgroup that 2 generates.
+    // -2 is not a quadratic residue, so it is outside the subgroup that 2 generates.
     for bad in [vec![], vec![0], vec![0, 1], less(0), less(1), less(2), [&[1], &less(9)[..]].concat()] {
         assert_eq!(agree(&private, &bad, None).err(), Some(Error::MechanismParamInvalid), "{bad:x?}");
         let parts = [(CKA_PRIME, &prime[..]), (CKA_BASE, &[2]), (CKA_VALUE, &bad)];

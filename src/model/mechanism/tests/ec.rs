@@ -1,4 +1,5 @@
-//! Elliptic curves: Ed25519's published signature, agreement, generation, what must be refused.
+//! Tests of the elliptic curve mechanisms: published EdDSA signatures, key agreement, key generation, and invalid
+//! input.
 
 use super::*;
 use strongroom_crypto::der::{self, OCTET_STRING};
@@ -99,7 +100,7 @@ fn curves_go_by_number_or_name() {
     assert_eq!(verify(CKM_ECDSA, &public, Params::None, &[1; 32], &signature), Ok(()));
     let (_, private) = generate(b"\x13\x0fbrainpoolP384r1").unwrap();
     assert_eq!(private.size(), 384);
-    // brainpoolP256t1 is a curve, but not here; an empty value or a half of one names none.
+    // brainpoolP256t1 is a valid but unsupported curve; an empty or truncated value names no curve.
     let twisted = hex("06092b2403030208010108");
     assert_eq!(generate(&twisted).err(), Some(Error::CurveNotSupported));
     assert_eq!(generate(b"\x13\x09curve0815").err(), Some(Error::CurveNotSupported));
@@ -199,7 +200,7 @@ fn edwards_curves_go_by_number_or_name() {
         let signature = sign(CKM_EDDSA, &private, Params::None, b"data").unwrap();
         assert_eq!(verify(CKM_EDDSA, &public, Params::None, b"data", &signature), Ok(()));
     }
-    // X25519 is no curve to sign with.
+    // X25519 is not a signature curve.
     assert_eq!(generate(&hex("06032b656e")).err(), Some(Error::CurveNotSupported));
     assert_eq!(generate(b"\x13\x0aedwards521").err(), Some(Error::CurveNotSupported));
     assert_eq!(generate(b"Ed25519").err(), Some(Error::DomainParamsInvalid));

@@ -1,5 +1,4 @@
-//! Keys wrapped under elliptic-curve keys: the form of the wrapped bytes, and what must be refused. The matrix tests
-//! that every key comes back.
+//! Tests of ECDH AES key wrap: the format of the wrapped key, and invalid input. Round trips are tested in `matrix`.
 
 use super::*;
 use strongroom_crypto::der::{self, OCTET_STRING};

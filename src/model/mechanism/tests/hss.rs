@@ -1,4 +1,4 @@
-//! HSS: the published signatures, and what must be refused.
+//! Tests of HSS verification: published signatures, and invalid input.
 
 use super::*;
 

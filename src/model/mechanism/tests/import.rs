@@ -1,4 +1,4 @@
-//! Key material that a caller brings: what is completed, what is put in normal form, what is refused.
+//! Tests of key import: completing, normalising and rejecting key material.
 
 use super::super::import::from_bytes;
 use super::super::key::to_wrap;

@@ -200,7 +200,7 @@ fn xcbc_macs_of_rfc3566() {
     }
 }
 
-/// With t = 224 and t = 256 it is the same as the hashes with names of their own.
+/// SHA-512/t with t = 224 and t = 256 equals SHA-512/224 and SHA-512/256.
 #[test]
 fn sha512_t_by_its_names() {
     let key = secret_key(CKK_GENERIC_SECRET, b"Jefe");

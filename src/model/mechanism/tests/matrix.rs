@@ -1,5 +1,5 @@
-//! What must hold for every row: one call and several parts give the same, one direction accepts what the other makes,
-//! changed signatures fail, a wrong parameter is refused.
+//! Properties of every mechanism: single-part and multi-part results agree, operations round-trip, tampered signatures
+//! fail, and a wrong parameter is rejected.
 
 use super::sample_params::params_for;
 use super::*;

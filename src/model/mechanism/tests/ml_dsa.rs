@@ -1,4 +1,4 @@
-//! ML-DSA: Wycheproof's vectors, contexts, hedging, digests that the caller made, and what an import must refuse.
+//! Tests of ML-DSA: Wycheproof vectors, contexts, hedging, pre-hashed input, and import validation.
 
 use super::*;
 use ::wycheproof::{TestResult, mldsa_sign, mldsa_verify};
@@ -228,7 +228,7 @@ fn wrapped_keys_come_back_with_their_seeds() {
         .unwrap();
         let back = with(object(CKO_PRIVATE_KEY, CKK_ML_DSA, &[]), material);
         assert_eq!((back.object().bytes(CKA_SEED), back.value()), (seed, value));
-        // Each half alone is enough.
+        // The seed alone or the expanded key alone is enough.
         let set = private.ml_dsa_private().unwrap().set();
         for (parts, with_seed) in [(SeedAndValue::of(seed, &[]), true), (SeedAndValue::of(&[], value), false)]
         {

@@ -1,4 +1,4 @@
-//! ML-KEM: Wycheproof's vectors, both directions, and what an import must refuse.
+//! Tests of ML-KEM: Wycheproof vectors, encapsulation round trips, and import validation.
 
 use super::*;
 use ::wycheproof::TestResult;

@@ -1,5 +1,5 @@
-//! Tests the families through their rows, as `session` uses them: known answers, bad input, and a matrix that every row
-//! goes through. To add a family's tests, add a file here; the matrix finds the family's rows.
+//! Tests the mechanisms through their table rows, as `session` uses them: known answers, bad input, and properties of
+//! every mechanism (`matrix`). To test a new family, add a file here; `matrix` picks up its rows automatically.
 
 mod aes;
 mod dh;
@@ -28,7 +28,7 @@ fn hex(text: &str) -> Vec<u8> {
     base16ct::mixed::decode_vec(digits).unwrap()
 }
 
-/// Bytes that look random and are the same each time.
+/// Returns deterministic pseudorandom bytes.
 fn noise(length: usize, seed: u64) -> Vec<u8> {
     let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     let mut next = || {
@@ -40,7 +40,7 @@ fn noise(length: usize, seed: u64) -> Vec<u8> {
     (0..length).map(|_| next()).collect()
 }
 
-/// `data` cut at places that depend on the seed; some pieces are empty.
+/// Splits `data` at positions that depend on the seed. Some pieces are empty.
 fn pieces(data: &[u8], seed: u64) -> Vec<&[u8]> {
     let mut rest = data;
     let mut out = vec![];
@@ -120,7 +120,7 @@ fn rsa_template(bits: u64, exponent: &[u8]) -> Object {
 static RSA: LazyLock<(Arc<Key>, Arc<Key>)> =
     LazyLock::new(|| generate_pair(CKM_RSA_PKCS_KEY_PAIR_GEN, rsa_template(2048, &[])).unwrap());
 
-/// Runs a transform in one call, with exactly the room that it asks for.
+/// Runs a transform in one call, with an output buffer of exactly the requested size.
 fn at_once(started: Result<Box<dyn Transform>>, input: &[u8]) -> Result<Vec<u8>> {
     let mut transform = started?;
     let mut out = vec![0; transform.one_shot_length(input.len())];
@@ -129,7 +129,7 @@ fn at_once(started: Result<Box<dyn Transform>>, input: &[u8]) -> Result<Vec<u8>>
     Ok(out)
 }
 
-/// Runs a transform in parts, each with exactly the room that it asks for.
+/// Runs a transform in parts, each with an output buffer of exactly the requested size.
 fn in_parts(started: Result<Box<dyn Transform>>, input: &[u8], seed: u64) -> Result<Vec<u8>> {
     let mut transform = started?;
     let mut whole = vec![];

@@ -1,4 +1,4 @@
-//! RSA: paddings against each other and against raw RSA, generation, what must be refused.
+//! Tests of RSA: padding schemes against each other and against raw RSA, key generation, and invalid input.
 
 use super::*;
 use strongroom_crypto::Hash;
@@ -156,7 +156,7 @@ fn a_key_under_rsa_and_aes_is_oaep_and_a_padded_key_wrap() {
         let inner = decrypt(CKM_AES_KEY_WRAP_KWP, &aes_key(&between), Params::None, &wrapped[256..]);
         assert_eq!(inner.unwrap(), b"a key of 1 to many bytes");
         assert_eq!(open(&wrapped, Hash::Sha256).unwrap()[..], *b"a key of 1 to many bytes");
-        // Whatever is wrong inside gives the same error.
+        // Every decryption failure returns the same error.
         for place in [0, 255, 256, wrapped.len() - 1] {
             let mut changed = wrapped.to_vec();
             changed[place] ^= 1;

@@ -1,5 +1,5 @@
-//! SLH-DSA: contexts, hedging, digests that the caller made, and what an import must refuse. In pkcs11-tests,
-//! `slh_dsa.rs` has all parameter sets and `vectors.rs` the vectors.
+//! Tests of SLH-DSA: contexts, hedging, pre-hashed input, and import validation. In pkcs11-tests, `slh_dsa.rs` covers
+//! all parameter sets and `vectors.rs` the vectors.
 
 use super::*;
 use strongroom_crypto::Hash;

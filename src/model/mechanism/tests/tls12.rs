@@ -1,4 +1,4 @@
-//! TLS 1.2's keys: NIST's vector, and what must not be revealed.
+//! Tests of TLS 1.2 key derivation: NIST's vector, and that no key material leaks.
 
 use super::params::{TlsKeys, TlsSecret};
 use super::*;
@@ -30,7 +30,7 @@ fn the_vector_of_sp800_135() {
     let pre_master = secret_key(CKK_GENERIC_SECRET, &hex(SECRET));
     let seed = secret(&[b"master secret", &client, &server]);
     assert_eq!(derive(CKM_TLS12_MASTER_KEY_DERIVE_DH, &pre_master, seed.clone()), hex(MASTER));
-    // Random bytes at the beginning are no version, so none is returned.
+    // The leading random bytes are not a protocol version, so none is returned.
     let told = derive(CKM_TLS12_MASTER_KEY_DERIVE, &pre_master, seed);
     assert_eq!(told, [&hex(MASTER)[..], &[0, 0]].concat());
     let master = secret_key(CKK_GENERIC_SECRET, &hex(MASTER));
@@ -55,7 +55,7 @@ fn a_version_is_told_and_other_bytes_are_not() {
     }
 }
 
-/// No key may be derived that a `finished` message shows.
+/// A `finished` MAC is public, so its label must not be usable to derive a key.
 #[test]
 fn a_label_that_is_shown_derives_nothing() {
     let (key, row) = (secret_key(CKK_GENERIC_SECRET, &hex(MASTER)), find(CKM_TLS_KDF).unwrap());

@@ -1,5 +1,5 @@
-//! Runs Project Wycheproof's vectors through the rows, the hostile ones included. Each set's properties decide which
-//! row takes it; a set about something that Strongroom lacks is skipped.
+//! Runs Project Wycheproof's vectors, including the invalid ones, through the mechanism table. Each set's properties
+//! select the mechanism; sets for unsupported algorithms are skipped.
 
 use super::*;
 use ::wycheproof::{EllipticCurve, TestResult, aead, cipher, ecdh, ecdsa, eddsa, hkdf, keywrap, mac};

@@ -14,7 +14,7 @@ fn suspended(value: bool) -> Template {
     vec![(CKA_STRONGROOM_SUSPENDED, Value::Bool(value))]
 }
 
-/// A key as somebody sees it who knows these restrictions. `number`: its version.
+/// Returns version `number` of a key with these restrictions applied.
 fn key(restrictions: &Restrictions, number: usize) -> Object {
     let mut key = Object::new(vec![
         (CKA_CLASS, Value::Ulong(CKO_SECRET_KEY)),
@@ -50,7 +50,7 @@ fn nobody_lifts_what_they_did_not_know_of() {
     assert!(is_suspended(&both, 1) && is_suspended(&both, 2));
     both.change(speaker(2), &suspended(false), None);
     assert!(!is_suspended(&joined(&both, &here), 1), "who knew of it lifts it");
-    // A suspension that changes nothing here outlives a lift that was said elsewhere meanwhile.
+    // A redundant suspension on one host survives a concurrent resume on another.
     let (mut resumed, mut again) = (here.clone(), here.clone());
     resumed.change(speaker(1), &suspended(false), None);
     again.change(speaker(3), &suspended(true), None);

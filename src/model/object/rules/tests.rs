@@ -34,7 +34,7 @@ fn every_row_names_a_known_attribute_in_its_place() {
                     "{place}"
                 );
             }
-            // Such a default looks at what the caller asks for, so no flag that it names is true by itself.
+            // An `Unless` default reacts to what the caller requests, so the flags that it names must default to false.
             if let Default::Unless(others) = rule.default {
                 let is_false =
                     |other: &_| rules.find(*other).is_none_or(|rule| rule.default == Default::Flag(false));

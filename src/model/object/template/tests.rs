@@ -1,4 +1,4 @@
-//! Templates follow the rows, and no change makes an object weaker.
+//! Tests that templates follow the attribute rules, and that no change weakens an object's protection.
 
 use super::super::rules::legal;
 use super::super::search;
@@ -99,7 +99,7 @@ fn a_generated_key_is_local_and_safe() {
     assert!(key.flag(CKA_LOCAL) && key.flag(CKA_ALWAYS_SENSITIVE) && key.flag(CKA_NEVER_EXTRACTABLE));
 }
 
-/// Every class and key type that callers can make, with the least that C_CreateObject needs.
+/// Every class and key type that callers can create, with the minimal template for C_CreateObject.
 fn makings() -> Vec<(u64, Option<u64>, Template)> {
     let bytes = |kind| (kind, Value::Bytes(vec![1, 2, 3]));
     let secret = |kind| (kind, Value::Secret([1; 16][..].into()));
