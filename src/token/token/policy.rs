@@ -98,7 +98,8 @@ type Verdict = std::result::Result<(), Error>;
 struct Row {
     operations: &'static [Operation],
     targets: &'static [Target],
-    /// One verdict per kind of caller, in the order of [`CallerRole`].
+    /// One verdict per kind of caller, in the order of [`CallerRole`]. The table's heading calls `Anonymous` "nobody",
+    /// `Grantee` "sharer" and `OtherUser` "stranger".
     verdicts: [Verdict; 6],
 }
 

@@ -1,4 +1,4 @@
-//! Backups as people use them, in one process; damage and restores have files of their own.
+//! In-process tests of creating and restoring backups, and the fixture that the submodules share.
 
 mod damage;
 mod keys;
@@ -26,14 +26,14 @@ use strongroom_model::config::SlotConfig;
 use strongroom_model::token::Role;
 
 pub const NOBODY: Access<'static> = Access { login: None, write: true, session: 1 };
-/// The value of every key that `key` makes.
+/// The value of every key that `key` creates.
 const VALUE: [u8; 32] = [7; 32];
 
 pub fn quiet() -> impl FnMut(u64, u64) {
     |_, _| {}
 }
 
-/// A token with backups to one recovery key.
+/// A test token, with a backup directory and a recovery key.
 pub struct Site {
     pub house: House,
     pub folder: tempfile::TempDir,
@@ -58,7 +58,7 @@ impl Site {
         }
     }
 
-    /// A new backup's file.
+    /// Creates a backup and returns its path.
     pub fn back_up(&self, token: &Token) -> PathBuf {
         self.count.set(self.count.get() + 1);
         let file = self.folder.path().join(format!("{}.{SUFFIX}", self.count.get()));
@@ -69,7 +69,7 @@ impl Site {
         file
     }
 
-    /// Restores, and answers the counts alone.
+    /// Restores a backup, and returns the outcome without the per-object details.
     pub fn restore(&self, token: &Token, file: &Path, what: What<'_>, force: bool) -> Result<Restored> {
         let restored = self.bring_back(token, file, what, force)?;
         Ok(Restored { returned: Returned::default(), ..restored })
@@ -93,7 +93,7 @@ impl Site {
     }
 }
 
-/// Another host: a folder of its own, without a seal key.
+/// Returns the configuration of another host: an empty directory without a seal key.
 pub fn elsewhere() -> (tempfile::TempDir, SlotConfig) {
     let folder = tempfile::tempdir().unwrap();
     let config = SlotConfig::for_test(folder.path());
@@ -151,7 +151,7 @@ fn everything_comes_back_on_a_new_host_under_a_seal_of_its_own() {
     assert_eq!((sees(&there, &bob, "hers"), sees(&there, &bob, "open")), (1, 1));
     let seal = |config: &SlotConfig| std::fs::read(config.path.with_extension("seal")).unwrap();
     assert_ne!(seal(&config), seal(&site.house.config), "S is wrapped anew");
-    // The log goes on, and records where the token came from.
+    // The audit log continues, and records which backup was restored.
     let mut last = None;
     let officer = officer(&there);
     there
@@ -269,7 +269,7 @@ fn making_one_needs_an_officer_and_is_recorded_with_what_it_holds() {
     assert_eq!((&*entry.event, entry.actor.unwrap().name.as_str()), ("backup", "so"));
     assert_eq!(entry.details["recipients"], format!("passphrase, {}", site.public.fingerprint()));
     assert_eq!(entry.details["records"], made.records.to_string());
-    // Either secret opens it.
+    // Either secret decrypts the backup.
     let path = &made.path;
     let read = |secrets| contents::read(path, &secrets, &mut quiet(), &mut |_, _| Ok(())).is_ok();
     let words = |text: &[u8]| Secrets::Passphrase(Secret::from(text));

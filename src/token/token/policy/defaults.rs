@@ -1,12 +1,12 @@
-//! `defaults` in a slot's configuration: attributes that a template leaves out get the values that another token gives
-//! them (`object/defaults.rs`), as far as the rules against attacks allow it.
+//! Implements the slot option `defaults`, which gives attributes missing from a template the default values of another
+//! token (`object/defaults.rs`), as far as the key-protection rules allow.
 //!
-//! Such a default goes into the template, so each rule judges it as if the program had asked for it. No key comes of it
-//! that a program could not have asked for. What a program says wins, and a default never makes a call fail.
-//! [`LEFT_OUT`] names the defaults that would keep a key from doing what it is asked for. Whatever else a rule refuses
-//! is left out one by one. An attribute that is left out gets Strongroom's own default.
+//! A default is added to the template, so every rule treats it as if the program had requested it, and it cannot yield
+//! a key that the program could not have requested. Explicit attributes take precedence, and a default never makes a
+//! call fail. [`SKIPPED_DEFAULTS`] lists the defaults that would stop a key from doing what it was requested for. Any
+//! other default that a rule rejects is skipped individually. A skipped attribute gets Strongroom's own default.
 //!
-//! To add a rule that applies when a key is used, and not when it is made: a row in [`LEFT_OUT`].
+//! A new rule that applies when a key is used, rather than created, needs a row in [`SKIPPED_DEFAULTS`].
 
 #[cfg(test)]
 mod tests;
@@ -18,13 +18,13 @@ use strongroom_model::config::{Allowed, Defaults, Switch};
 use strongroom_model::object::template::{Origin, named};
 use strongroom_model::object::{AttributeType, Template, Value, defaults};
 
-/// Defaults that are left out, because they would prevent what a program asks for.
+/// Defaults that are skipped for certain keys, because they would defeat what the program requested.
 pub struct LeftOut {
     defaults: &'static [(AttributeType, bool)],
-    /// The keys that this concerns.
+    /// A description of the keys affected.
     pub of: &'static str,
     pub why: &'static str,
-    /// With this switch, the defaults stay.
+    /// The switch under which these defaults are applied after all.
     pub switch: Switch,
     holds: fn(&New<'_>) -> bool,
 }
@@ -96,24 +96,24 @@ const LEFT_OUT: &[LeftOut] = &[
 ];
 
 impl LeftOut {
-    /// The names of these attributes, if that token gives them these values.
+    /// Returns the names of the attributes for which the emulated `token` has these defaults.
     pub fn attributes(&self, token: Defaults) -> String {
         let given = self.defaults.iter().filter(|default| defaults::gives(token, **default));
         given.map(|(kind, _)| named(*kind)).collect::<Vec<_>>().join(", ")
     }
 }
 
-/// The defaults of that token that are left out in a slot with these switches.
+/// Returns the emulated token's defaults that are skipped in a slot with these switches.
 pub fn left_out(token: Defaults, allowed: Allowed) -> impl Iterator<Item = &'static LeftOut> {
     LEFT_OUT.iter().filter(move |row| !allowed.has(row.switch) && !row.attributes(token).is_empty())
 }
 
-/// A new object, as far as its template is complete.
+/// A new object whose template is being filled with defaults.
 struct New<'a> {
     class: u64,
     key_type: Option<u64>,
     origin: Origin,
-    /// What the program asked for.
+    /// The template as the program passed it.
     asked: &'a Template,
     whole: Template,
 }
@@ -134,7 +134,8 @@ fn has_any(template: &Template, flags: &[AttributeType]) -> bool {
 }
 
 impl New<'_> {
-    /// Whether the key has a cipher. The other secret keys with defaults serve only MACs and derivations.
+    /// Returns whether the key is a cipher key. The other secret keys that have defaults are only for MACs and
+    /// derivation.
     fn has_cipher(&self) -> bool {
         matches!(self.key_type, Some(CKK_AES | CKK_DES3))
     }
@@ -154,7 +155,7 @@ impl New<'_> {
         !LEFT_OUT.iter().any(gives_way)
     }
 
-    /// Adds the defaults against which nothing speaks, one after another.
+    /// Adds each default in turn, unless it is skipped or rejected.
     fn fill(
         mut self,
         allowed: Allowed,
@@ -174,9 +175,9 @@ impl New<'_> {
     }
 }
 
-/// A template, completed by the defaults of that token. `class` and `key_type` are those that the call makes, if the
-/// template need not name them. `make` judges a whole template as the call does, but without effects. It is called
-/// once; if it refuses that template, it is called for each default.
+/// Adds the emulated token's defaults to a template. `class` and `key_type` are those implied by the call, if any.
+/// `validate` checks a complete template as the call would, without side effects. It is called once with all defaults
+/// and, if that fails, once per default.
 pub fn complete<T>(
     (token, allowed): (Defaults, Allowed),
     origin: Origin,
@@ -194,7 +195,8 @@ pub fn complete<T>(
 }
 
 impl Token {
-    /// [`complete`] with this slot's configuration. If that names no other token, the template stays as it is.
+    /// Calls [`apply_defaults`] with this slot's configuration. The template is unchanged if no other token is
+    /// emulated.
     pub fn with_defaults<T>(
         &self,
         origin: Origin,

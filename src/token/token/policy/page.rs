@@ -1,10 +1,11 @@
-//! Tables in the documentation that tests write from the code. Each is between two lines that name it.
+//! Snapshot checks for documentation tables that tests generate from the code. Each table sits between two marker
+//! comments that name it.
 //!
 //! Part of a test (`#[cfg(test)]`).
 
 use std::path::Path;
 
-/// The page, with a text put in its place.
+/// Returns the page with the named section replaced by `text`.
 fn with(page: &str, (place, text): &(&str, String)) -> String {
     let (start, end) = (format!("<!-- {place} -->\n"), format!("<!-- end of {place} -->"));
     let (before, rest) = page.split_once(&start).unwrap_or_else(|| panic!("there is no {start}"));
@@ -12,12 +13,13 @@ fn with(page: &str, (place, text): &(&str, String)) -> String {
     format!("{before}{start}{text}{end}{after}")
 }
 
-/// Checks that a page has these texts in their places. `SNAPSHOTS=overwrite` writes them there.
+/// Checks that the page's named sections contain these texts. `SNAPSHOTS=overwrite` updates them instead.
 pub fn check(name: &str, texts: &[(&str, String)]) {
     check_file(name, |page| texts.iter().fold(page.to_owned(), |page, text| with(&page, text)));
 }
 
-/// Checks that a file is what `wanted` makes of it. `SNAPSHOTS=overwrite` writes that.
+/// Checks that a file equals what `expected` returns for its current contents. `SNAPSHOTS=overwrite` updates it
+/// instead.
 pub fn check_file(name: &str, wanted: impl FnOnce(&str) -> String) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(name);
     let there = std::fs::read_to_string(&path).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Damaged, cut, lengthened, exchanged and foreign backups, and tokens that are damaged themselves.
+//! Tests with corrupt, truncated, extended, spliced and non-backup files, and with corrupt tokens.
 
 use super::*;
 
@@ -19,7 +19,7 @@ fn every_byte_counts_and_every_cut_is_seen() {
     let site = Site::new();
     let token = site.house.process();
     let alice = person(&token, "alice");
-    // The backup has more than one chunk.
+    // Make the backup span several chunks.
     for number in 0..300 {
         insert(&token, access(&alice), key(&format!("key {number}"), true)).unwrap();
     }
@@ -40,7 +40,7 @@ fn every_byte_counts_and_every_cut_is_seen() {
     assert!(site.read(&file).is_ok());
 }
 
-/// The checksums are right here: whoever can compute SHA-256 can make one.
+/// The checksums here are valid, since anyone can recompute SHA-256. Only the encryption can detect these changes.
 #[test]
 fn chunks_have_their_place() {
     use strongroom_crypto::Hash;
@@ -133,7 +133,7 @@ fn a_damaged_backup_changes_nothing() {
     whole(&token);
 }
 
-/// If the officer can still log in, a restore replaces what was damaged.
+/// If the officer can still log in, a restore replaces the damaged records.
 #[test]
 fn a_damaged_token_is_mended_by_its_backup() {
     let site = Site::new();
@@ -152,7 +152,7 @@ fn a_damaged_token_is_mended_by_its_backup() {
         let fresh = site.house.process();
         assert_ne!(fresh.verify(&mut |_, _| {}).map(|report| report.faults), Ok(Vec::new()), "{damage}");
         if fresh.log_in(Role::Officer, None, OFFICER).is_err() {
-            // Otherwise, the token's files have to be moved away.
+            // Without a login, the only option is to move the token's files away and restore from scratch.
             let (_folder, config) = elsewhere();
             site.restore(&Token::new(config), &file, What::Whole, false).unwrap();
             continue;
@@ -165,7 +165,7 @@ fn a_damaged_token_is_mended_by_its_backup() {
     assert!(mended > 0);
 }
 
-/// There must be no backup that looks good and could not be restored.
+/// A backup must never look valid but fail to restore.
 #[test]
 fn of_a_damaged_token_there_is_no_backup() {
     let site = Site::new();

@@ -1,4 +1,4 @@
-//! One key that comes back: in all versions, for users who have other keys by now, and with what the answer says of it.
+//! Tests of single-key restores: all versions, owners whose user keys have changed since, and the reported details.
 
 use super::*;
 use crate::store::ReadRecords;
@@ -6,7 +6,7 @@ use crate::token::records::client::{count_logout, logouts_of};
 use cryptoki_sys::*;
 use strongroom_model::config::ResetPolicy;
 
-/// The user chooses a password, which brings new keys. It is the same one again, unless `password` says another.
+/// Replaces the user's temporary password with `password`, which gives the user new keys.
 fn own(token: &Token, name: &str, password: &[u8]) -> Arc<Login> {
     let former = format!("pw-{name}").into_bytes();
     token.set_pin(access(&person(token, name)), &former, password).unwrap().expect("new keys")
@@ -43,7 +43,8 @@ fn a_key_of_before_the_first_own_password_comes_back_and_nothing_is_lost() {
     assert_eq!((restored.objects, restored.returned.needs_former_password), (1, false));
     let told = &restored.returned.objects[0];
     assert_eq!((&*told.owner, &told.shared_with.len(), told.trusted), ("alice", &2, false));
-    // Who is logged in opens it at once. The next login moves it to the present keys, with a new data key.
+    // An existing login can decrypt it immediately. The next login rewraps it under the current keys, with a new data
+    // key.
     assert!(opens(&token, &alice, "hers"));
     let store = token.store().unwrap();
     let before = store.load_key(id, alice.user).unwrap().unwrap();
@@ -110,7 +111,7 @@ fn all_missing_versions_come_back_whichever_is_named() {
     assert_eq!(restore(&file, What::Version(ids[1])), Ok(1));
     assert_eq!(there(), [false, true, true]);
     assert_eq!(restore(&before, What::Key(ids[0])), Ok(1), "of before the rotation");
-    // A backup without the first version still knows the others as one key: the log says from which they come.
+    // Without the first version in the backup, the audit log still identifies the other versions as one key.
     destroy("orders.v1");
     let later = site.back_up(&token);
     destroy("orders.v2");
@@ -122,7 +123,7 @@ fn all_missing_versions_come_back_whichever_is_named() {
     whole(&token);
 }
 
-/// Its own record has the label of its day.
+/// The restored record still has the label from the time of the backup.
 #[test]
 fn an_earlier_version_is_found_by_the_label_that_it_has_now() {
     let site = Site::new();
@@ -136,7 +137,7 @@ fn an_earlier_version_is_found_by_the_label_that_it_has_now() {
     site.bring_back(&token, &file, What::Key(id), false).unwrap();
     let found = |login, label| token.find(access(login), &named(label)).unwrap().len();
     assert_eq!((found(&alice, "orders.v1"), found(&alice, "orders")), (1, 1));
-    // New keys encrypt everything anew.
+    // New user keys cause all objects to be re-encrypted.
     let alice = own(&token, "alice", b"pw-alice");
     assert_eq!((found(&alice, "orders.v1"), found(&alice, "orders")), (1, 1));
 }
@@ -199,7 +200,7 @@ fn logout_counters_never_fall() {
     token.store().unwrap().write(|change| count_logout(change, user)).unwrap();
     let late = site.back_up(token);
     for what in [What::Whole, What::User("alice"), What::Key(id)] {
-        // A host that has only seen the early backup.
+        // A host restored from the earlier backup.
         let (_folder, config) = elsewhere();
         let behind = Token::new(config);
         site.restore(&behind, &early, What::Whole, false).unwrap();

@@ -1,4 +1,4 @@
-//! Who may still make a backup, and what a killed process leaves.
+//! Tests of backup creation: authorisation, leftover temporary files, and the recipient limit.
 
 use super::*;
 use std::time::Duration;
@@ -59,7 +59,7 @@ fn a_backup_is_for_no_more_recipients_than_are_tried() {
     let made = make(32).unwrap();
     site.read(&made.path).unwrap();
     assert_eq!(make(33).err(), Some(Error::ArgumentsBad));
-    // A header with more recipients is refused, and none of them is tried.
+    // A header with too many recipients is rejected before any is tried.
     let mut header = made.header;
     header.recipients.push(header.recipients[0].clone());
     let forged = [&header.encode().unwrap()[..], &[0; 1000]].concat();

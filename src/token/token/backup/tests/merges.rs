@@ -1,4 +1,4 @@
-//! Backups and clusters: what a merge restores and what it leaves out, and clusters made from a backup.
+//! Tests of backups with clusters: what a merge restores or skips, and new clusters created from a backup.
 
 use super::*;
 use crate::store::merge::{Verdict, decide};
@@ -9,7 +9,7 @@ fn founded(token: &Token) {
     token.found_cluster(access(&officer(token)), "one").unwrap();
 }
 
-/// A second member, with everything that the first one has.
+/// Adds a second member that is in sync with the first.
 fn joined(token: &Token, folder: &tempfile::TempDir) -> Token {
     let asks = Joining::new("two").unwrap();
     let welcome = token.welcome(access(&officer(token)), &asks.request).unwrap();
@@ -20,7 +20,7 @@ fn joined(token: &Token, folder: &tempfile::TempDir) -> Token {
     second
 }
 
-/// Sends the records in one token's outbox to the other, by the rules of the cluster.
+/// Replicates the records in one token's outbox to the other, using the cluster's conflict resolution.
 fn tell(from: &Token, to: &Token) {
     let (source, target) = (from.store().unwrap(), to.store().unwrap());
     let rows = source.outgoing(10_000, |_| true).unwrap();
@@ -70,7 +70,7 @@ fn a_stale_backup_brings_back_no_destroyed_key_and_no_old_password() {
         let found = token.find(access(&alice), &named(label)).unwrap()[0];
         token.destroy(access(&alice), found).unwrap();
     };
-    // This one is destroyed before the cluster is founded, so it leaves no trace.
+    // This key is destroyed before the cluster is founded, so it leaves no tombstone.
     destroy("early");
     founded(&token);
     for label in ["doomed", "kept"] {
@@ -89,7 +89,7 @@ fn a_stale_backup_brings_back_no_destroyed_key_and_no_old_password() {
     };
     let state = rows(&token);
 
-    // Somebody has to choose, and it has to be an officer.
+    // The cluster mode must be specified, and the caller must be an officer.
     for what in [What::Whole, What::User("bob"), What::Key(doomed)] {
         let unsaid = site.restore_as(&token, &file, what, Terms { force: true, ..Terms::default() });
         assert_eq!(unsaid.err(), Some(Error::ActionProhibited), "{what:?}");
@@ -112,7 +112,7 @@ fn a_stale_backup_brings_back_no_destroyed_key_and_no_old_password() {
     let alice = token.log_in(Role::User, Some("alice"), b"changed-later").unwrap();
     assert_eq!(["early", "doomed", "kept"].map(|label| sees(&token, &alice, label)), [0, 0, 1]);
 
-    // They are restored if the officer asks for it.
+    // Destroyed and unknown records are restored on explicit request.
     let all = Terms { unknown: true, ..terms(Cluster::Merge) };
     assert_eq!(site.restore_as(&token, &before, What::Whole, all).unwrap().objects, 1);
     assert_eq!(value(&token, &alice, "early"), VALUE);
@@ -121,7 +121,7 @@ fn a_stale_backup_brings_back_no_destroyed_key_and_no_old_password() {
     site.restore_as(&token, &file, What::Key(doomed), terms(Cluster::Merge)).unwrap();
     assert_eq!(value(&token, &alice, "doomed"), VALUE);
     assert_eq!(decide(Some(&gone), &row(&token, doomed)), Verdict::Theirs);
-    // With force, the object is restored over the present one.
+    // With force, the object overwrites the existing one.
     let present = site.restore_as(&token, &file, What::Key(doomed), terms(Cluster::Merge));
     assert_eq!(present.err(), Some(Error::ActionProhibited));
     let forced = Terms { force: true, ..terms(Cluster::Merge) };
@@ -129,7 +129,7 @@ fn a_stale_backup_brings_back_no_destroyed_key_and_no_old_password() {
     site.restore_as(&token, &file, What::Key(doomed), forced).unwrap();
     assert_eq!(decide(Some(&present), &row(&token, doomed)), Verdict::Theirs);
     whole(&token);
-    // It is then changed, shared and destroyed like any other.
+    // The restored object can be modified and destroyed like any other.
     let handle = token.find(access(&alice), &named("doomed")).unwrap()[0];
     token.modify(access(&alice), handle, named("renamed")).unwrap();
     assert_eq!((sees(&token, &alice, "doomed"), value(&token, &alice, "renamed").len()), (0, 32));
@@ -160,7 +160,7 @@ fn what_only_a_lost_host_had_comes_into_the_cluster() {
     assert_eq!(value(&token, &bob, "only there"), VALUE);
     assert_eq!(value(&token, &carol, "carol's"), VALUE);
     whole(&token);
-    // The other members get it. A second merge has nothing left to do.
+    // The restored records are queued for replication. A second merge changes nothing.
     let ids: Vec<Id> = token
         .store()
         .unwrap()
@@ -239,7 +239,7 @@ fn a_user_brought_back_wins_on_every_host() {
         assert_eq!(value(host, &bob, "hers"), VALUE, "what alice shares with him");
         whole(host);
     }
-    // The officer can set the user's password, and this later change replaces what was restored.
+    // The officer can reset the user's password, and that later change wins against the restored record.
     member.reset_password(access(&officer(&member)), "bob", b"pw-later").unwrap();
     let bob = member.log_in(Role::User, Some("bob"), b"pw-later").unwrap();
     assert_eq!(value(&member, &bob, "his"), VALUE);
@@ -248,7 +248,7 @@ fn a_user_brought_back_wins_on_every_host() {
     assert!(token.log_in(Role::User, Some("bob"), b"pw-bob").is_err());
 }
 
-/// Begins a new epoch, encrypts everything under it, and forgets the earlier secrets.
+/// Starts a new epoch, re-encrypts everything under it, and drops the earlier secrets.
 fn rotate(token: &Token) {
     let (store, secret) = (token.store().unwrap(), Secret::random(32).unwrap());
     let next = store.ring().present() + 1;
@@ -293,7 +293,7 @@ fn a_backup_of_an_earlier_epoch_opens_and_what_came_back_outlives_the_next() {
         whole(token);
     };
     all(&token);
-    // A clone of this token goes on with epochs of its own. What is made here later can still be copied to it.
+    // A clone has independent epochs. Objects created later in the original can still be replicated to it.
     let (_folder, config) = elsewhere();
     let clone = Token::new(config);
     clone.clone_of(&token, "far").unwrap();
@@ -322,7 +322,7 @@ fn a_backup_of_a_clone_opens_over_a_token_that_began_the_same_epoch() {
     let (_folder, config) = elsewhere();
     let clone = Token::new(config);
     clone.clone_of(&token, "far").unwrap();
-    // Each of them begins an epoch 2 of its own.
+    // Each token starts a different epoch 2.
     rotate(&token);
     rotate(&clone);
     let there = person(&clone, "alice");
@@ -333,7 +333,7 @@ fn a_backup_of_a_clone_opens_over_a_token_that_began_the_same_epoch() {
     let file = site.back_up(&clone);
     person(&other, "alice");
     site.restore_as(&token, &file, What::Whole, Terms { force: true, ..terms(Cluster::New) }).unwrap();
-    // It opens in this process, in one that had the file open, and in a new one.
+    // The restored data decrypts in this process, in one that already had the file open, and in a new one.
     for token in [&token, &other, &site.house.process()] {
         let alice = person(token, "alice");
         assert_eq!([value(token, &alice, "hers"), value(token, &alice, "open")], [VALUE, VALUE]);
@@ -370,7 +370,7 @@ fn a_backup_of_a_member_is_a_new_cluster_or_a_merge_and_nothing_else() {
     assert_ne!(there.appliance().unwrap().unwrap().id, token.appliance().unwrap().unwrap().id);
     founded(&there);
     assert_eq!(there.members().unwrap().len(), 1);
-    // Over a member: the host leaves its cluster, and gets an identity that no member knows.
+    // Restoring over a member removes the host from its cluster, and gives it a new identity.
     let was = token.appliance().unwrap().unwrap().id;
     let partly = site.restore_as(&token, &file, What::User("alice"), terms(Cluster::New));
     assert_eq!(partly.err(), Some(Error::ArgumentsBad));
@@ -383,7 +383,7 @@ fn a_backup_of_a_member_is_a_new_cluster_or_a_merge_and_nothing_else() {
     // A token that is in no cluster cannot merge.
     let merge = site.restore_as(&token, &file, What::Whole, terms(Cluster::Merge));
     assert_eq!(merge.err(), Some(Error::ActionProhibited));
-    // Nor does it accept a member's backup until somebody chooses.
+    // It also rejects a member's backup unless the cluster mode is specified.
     let unsaid = site.restore_as(&token, &file, What::Whole, Terms { force: true, ..Terms::default() });
     assert_eq!(unsaid.err(), Some(Error::ActionProhibited));
     let left = row(&token, token.id().unwrap());
@@ -418,14 +418,14 @@ fn a_clone_has_everything_and_members_of_its_own() {
         whole(clone);
         let again = clone.clone_of(&token, "far");
         assert_eq!(again, Err(Error::ActionProhibited));
-        // Its later members get everything in it. What was destroyed stays so.
+        // Everything is queued for the clone's future members. Destroyed records stay destroyed.
         let store = clone.store().unwrap();
         assert_eq!(store.pending().unwrap(), store.summary().unwrap().1);
     }
     assert_eq!(row(&direct, doomed).record.header.kind, Kind::Gone);
     let merge = site.restore_as(&direct, &file, What::Whole, terms(Cluster::Merge)).unwrap();
     assert_eq!((merge.objects, merge.merged.destroyed), (0, 1));
-    // What the other cluster writes later does not belong to this one.
+    // Later writes in the original cluster are not merged into the clone.
     token.modify(access(&alice), hers, named("renamed")).unwrap();
     let file = site.back_up(&token);
     let merge = site.restore_as(&direct, &file, What::Whole, terms(Cluster::Merge)).unwrap();
@@ -452,7 +452,7 @@ fn members_know_each_others_backups_and_who_leaves_does_not() {
     let clone = Token::new(config);
     clone.clone_of(&token, "far").unwrap();
     assert!(makers(&clone).iter().all(|maker| *maker != Maker::Own));
-    // An officer removes the second host, which goes on by itself.
+    // An officer removes the second host, which continues standalone.
     let id = second.member_id().unwrap().unwrap();
     token.remove_member(access(&officer(&token)), id).unwrap();
     tell(&token, &second);

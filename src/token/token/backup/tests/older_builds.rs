@@ -1,4 +1,5 @@
-//! Restrictions that builds without restrictions records read and write: they know only a key's own attributes.
+//! Compatibility tests with older builds, which have no restrictions records and read and write only a key's
+//! attributes.
 
 use super::*;
 use crate::store::{BodyKey, Header, Kind, ReadRecords};
@@ -41,7 +42,7 @@ impl Owner {
         self.token.attributes(access(&self.login), key, &[kind]).unwrap().remove(0).unwrap()
     }
 
-    /// The key's header, data key and own attributes.
+    /// Returns the key's header, data key and attributes as stored in its record.
     fn stored(&self, key: Handle) -> (Header, Secret, Object) {
         let id = self.token.resolve(access(&self.login), key).unwrap().0.unwrap().header.id;
         let store = self.token.store().unwrap();

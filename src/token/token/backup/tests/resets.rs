@@ -1,4 +1,4 @@
-//! Restores, and whose passwords officers can reset after them.
+//! Tests that officers can, or cannot, reset a user's password after a restore.
 
 use super::*;
 use crate::token::records::user::ReadUsers;
@@ -55,7 +55,7 @@ fn a_request_of_another_time_does_not_come_back() {
     }
 }
 
-/// After the backup, its officer was deleted by another one, who still has the reset key of then.
+/// The backup's officer was later deleted by another officer, who still holds the reset key from that time.
 #[test]
 fn an_officer_who_had_the_reset_key_of_then_provides_for_resets() {
     let site = Site::new();
@@ -87,7 +87,7 @@ fn keys_under_a_reset_key_that_nobody_here_knows_lie_under_none_until_the_user_c
     token.create_user(access(&officer(&token)), "dave", Role::Officer, b"pw-dave").unwrap();
     let dave = token.log_in(Role::Officer, Some("dave"), b"pw-dave").unwrap();
     token.delete_user(access(&dave), "so", true).unwrap();
-    // Carol comes after the reset key was exchanged, and is the only officer who is left.
+    // Carol is created after the reset key was rotated, and ends up as the only officer.
     token.create_user(access(&dave), "carol", Role::Officer, b"pw-carol").unwrap();
     let carol = second_officer(&token);
     token.delete_user(access(&carol), "dave", true).unwrap();

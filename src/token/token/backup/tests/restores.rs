@@ -1,4 +1,4 @@
-//! Restoring an older backup over a newer token, and users and objects by themselves.
+//! Tests of restoring an older backup over a newer token, and of restoring single users and objects.
 
 use super::*;
 use crate::store::ReadRecords;
@@ -24,7 +24,7 @@ fn an_older_backup_over_a_newer_token_needs_force_and_leaves_its_trace() {
     let alice = person(&token, "alice");
     let gone = insert(&token, access(&alice), key("destroyed later", true)).unwrap();
     let file = site.back_up(&token);
-    // Logins change nothing that a restore would lose.
+    // Logins alone do not make the token newer than the backup.
     let elsewhere = person(&other, "alice");
     let accepts = |token: &Token| {
         let verified = token.verify_backup(&file, &site.secrets, &mut quiet()).unwrap();
@@ -42,14 +42,14 @@ fn an_older_backup_over_a_newer_token_needs_force_and_leaves_its_trace() {
         token.restore_backup(access(&alice), &file, &site.secrets, What::Whole, forced, &mut quiet());
     assert_eq!(refused.err(), Some(Error::UserNotLoggedIn));
     site.restore(&token, &file, What::Whole, true).unwrap();
-    // All processes see the restored state, and their logins and keys go on.
+    // All processes see the restored state, and their logins remain valid.
     for (token, login) in [(&token, &alice), (&other, &elsewhere)] {
         assert_eq!((sees(token, login, "made later"), sees(token, login, "destroyed later")), (0, 1));
         whole(token);
     }
     insert(&other, access(&elsewhere), key("after", true)).unwrap();
     assert_eq!(sees(&token, &alice, "after"), 1);
-    // Nothing in the log is lost, and it records what happened.
+    // The audit log is kept, and records both restores.
     let entries = restores(&token);
     assert_eq!(entries.len(), 2);
     assert_eq!((entries[0].details.get("forced"), &*entries[1].details["forced"]), (None, "true"));
@@ -106,7 +106,7 @@ fn a_newer_backup_over_a_put_back_file_brings_its_log_along() {
     insert(&token, access(&alice), key("second", true)).unwrap();
     let file = site.back_up(&token);
     let tip = site.read(&file).unwrap().tip;
-    // Only the copy's log has the officer's login, and losing that does no harm.
+    // The only entry unique to the copy's log is the officer's login, which may be discarded.
     let there = Token::new(copy.clone());
     site.restore(&there, &file, What::Whole, false).unwrap();
     let alice = person(&there, "alice");
@@ -129,7 +129,7 @@ fn a_token_that_went_another_way_is_kept_unless_forced_and_so_is_its_log() {
     let (_folder, config) = elsewhere();
     let there = Token::new(config);
     site.restore(&there, &first, What::Whole, false).unwrap();
-    // The older backup was restored by mistake: the newer one comes with its log.
+    // The older backup was restored by mistake. Restoring the newer one also restores its log.
     assert_eq!(site.restore(&there, &second, What::Whole, false).err(), Some(Error::ActionProhibited));
     site.restore(&there, &second, What::Whole, true).unwrap();
     let tip = site.read(&second).unwrap().tip;
@@ -212,7 +212,7 @@ fn a_user_who_comes_back_can_be_reset_under_a_new_reset_key_and_officers_do_not_
     insert(&token, access(&person(&token, "alice")), key("hers", true)).unwrap();
     let file = site.back_up(&token);
     token.delete_user(access(&boss), "alice", true).unwrap();
-    // The token gets another reset key.
+    // Deleting an officer rotates the reset key.
     token.delete_user(access(&boss), "carol", true).unwrap();
     let refused = site.restore(&token, &file, What::User("carol"), false).err();
     assert_eq!(refused, Some(Error::ActionProhibited));
@@ -252,7 +252,7 @@ fn a_log_without_its_old_entries_is_backed_up_and_compared_all_the_same() {
     site.restore(&token, &file, What::Whole, false).unwrap();
     insert(&token, access(&alice), key("later", true)).unwrap();
     assert_eq!(site.restore(&token, &file, What::Whole, false).err(), Some(Error::ActionProhibited));
-    // The earlier backup has no entry in common with what is left of the log.
+    // The earlier backup has no entry in common with the pruned log.
     assert_eq!(site.restore(&token, &before, What::Whole, false).err(), Some(Error::ActionProhibited));
     site.restore(&token, &before, What::Whole, true).unwrap();
     whole(&token);
@@ -277,7 +277,7 @@ fn a_user_who_is_there_is_replaced_by_force() {
     let alice = person(&token, "alice");
     assert_eq!((sees(&token, &alice, "then"), sees(&token, &alice, "since")), (1, 0));
     assert!(token.log_in(Role::User, Some("alice"), b"changed-later").is_err());
-    // Another user with that name stays.
+    // A different user with the same name is not overwritten.
     token.delete_user(access(&boss), "alice", true).unwrap();
     token.create_user(access(&boss), "alice", Role::User, b"another-alice").unwrap();
     assert_eq!(site.restore(&token, &file, What::User("alice"), true).err(), Some(Error::ActionProhibited));
@@ -306,7 +306,7 @@ fn a_destroyed_object_comes_back_to_whom_it_was_shared() {
     }
     assert_eq!(token.store().unwrap().holders(id).unwrap().len(), 2, "not the deleted one");
     whole(&token);
-    // Without its owner, nobody could open it.
+    // Without its owner, nobody could decrypt the object.
     token.delete_user(access(&officer(&token)), "alice", true).unwrap();
     assert_eq!(site.restore(&token, &file, What::Key(id), true).err(), Some(Error::ActionProhibited));
 }
@@ -384,7 +384,7 @@ fn an_object_that_was_given_away_since_is_not_taken_back() {
         let refused = site.restore(&token, &file, What::Key(id), true).err();
         assert_eq!(refused, Some(Error::ActionProhibited));
     }
-    // Restoring the user who once had it does not take it back either.
+    // Restoring the former owner does not undo the transfer either.
     let restored = site.restore(&token, &file, What::User("alice"), true).unwrap();
     assert_eq!(restored, Restored { users: 1, left_out: 2, ..Restored::default() });
     assert_eq!((sees(&token, &bob, "sealed"), sees(&token, &person(&token, "alice"), "sealed")), (1, 0));

@@ -1,4 +1,4 @@
-//! Schedules, lists, and what is removed when.
+//! Tests of backup schedules, listing and pruning.
 
 use super::*;
 use std::time::Duration;
@@ -70,7 +70,7 @@ fn old_backups_go_and_the_last_good_one_never() {
         token.back_up(access(&officer), &place, &recipients, now - DAY * days, &mut quiet()).unwrap().path
     };
     let (old, older, newest_good) = (make(50), make(100), make(40));
-    // A newer backup that is damaged does not count, nor do those of another token.
+    // Neither a newer but damaged backup nor another token's backup counts as the newest good one.
     let damaged = make(35);
     let mut bytes = std::fs::read(&damaged).unwrap();
     *bytes.last_mut().unwrap() ^= 1;
@@ -134,7 +134,7 @@ fn a_clock_that_leaps_takes_no_more_than_a_day_does() {
     let site = Site::new();
     let token = site.house.process();
     token.set_schedule(access(&officer(&token)), Some(&scheduled(&site))).unwrap();
-    // Headers have whole seconds.
+    // Header timestamps have a resolution of one second.
     let now = humantime::parse_rfc3339("2026-12-23T02:00:00Z").unwrap();
     let scheduled_at = |now: SystemTime| {
         let made = token.back_up_as_scheduled(NOBODY, now, &mut quiet()).unwrap().path;
@@ -148,17 +148,17 @@ fn a_clock_that_leaps_takes_no_more_than_a_day_does() {
         let (_, gone) = scheduled_at(now + DAY * (5000 + days as u32));
         assert_eq!(gone, [all[1 + days].0.clone()]);
     }
-    // The clock is right again. The backups of the future are no reason to remove others, and none is the last one.
+    // The clock is correct again. Future-dated backups neither cause pruning nor count as the newest.
     let newest = token.newest_backup(site.folder.path(), now).unwrap();
     assert_eq!(newest.file.map(|file| file.path), Some(last));
     assert!(newest.ahead.is_some());
     assert_eq!(scheduled_at(now + DAY).1, [] as [PathBuf; 0]);
-    // A host that was off for a year has its backups, too.
+    // A host that was off for a year keeps its backups too.
     assert_eq!(scheduled_at(now + DAY * 365).1, [] as [PathBuf; 0]);
 }
 
 impl Site {
-    /// A backup in the folder that all share, made so many days ago.
+    /// Creates a backup in the shared directory, dated `days` days ago.
     fn back_up_before(&self, token: &Token, days: u32) -> PathBuf {
         self.back_up_by(token, &officer(token), days)
     }
@@ -169,7 +169,7 @@ impl Site {
         token.back_up(access(officer), &place, &recipients, now, &mut quiet()).unwrap().path
     }
 
-    /// As older versions made them, which named no host: the file has no identity meanwhile.
+    /// Creates a backup that names no host, as older versions did, by temporarily hiding the host's identity.
     fn back_up_without_host(&self, token: &Token, days: u32) -> PathBuf {
         let officer = officer(token);
         let store = token.store().unwrap();
@@ -193,7 +193,7 @@ impl Site {
         token.newest_backup(self.folder.path(), SystemTime::now()).unwrap().file.map(|file| file.path)
     }
 
-    /// The makers of all backups in the folder as a token sees them, the newest first.
+    /// Returns the origin of each backup in the directory, relative to `token`, newest first.
     fn makers(&self, token: &Token) -> Vec<Maker> {
         let listed = token.list_backups(self.folder.path(), &mut quiet()).unwrap();
         listed.into_iter().filter_map(|one| one.maker).collect()
@@ -210,7 +210,7 @@ fn clones_and_their_origin_leave_each_others_backups() {
     site.restore(&clone, &first, What::Whole, false).unwrap();
     assert_eq!((site.makers(&token), site.makers(&clone)), (vec![Maker::Own], vec![Maker::Earlier]));
     assert_eq!(site.newest(&clone).as_ref(), Some(&first), "it was restored from this one");
-    // The only backup with this key.
+    // This is the only backup that contains the key.
     insert(&token, access(&person(&token, "alice")), key("precious", true)).unwrap();
     let precious = site.back_up_before(&token, 20);
     let own = site.back_up_before(&clone, 0);

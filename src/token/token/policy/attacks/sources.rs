@@ -1,5 +1,5 @@
-//! The sources of a derived key: the base key, and the keys that the parameter names. What protects them also protects
-//! the new key.
+//! Propagates protection from the sources of a derivation (the base key, and any keys named in the parameters) to the
+//! derived key.
 
 use super::{bound, imposed};
 use cryptoki_sys::*;
@@ -11,28 +11,28 @@ use strongroom_model::mechanism::{Key, Mechanism, Params, tls12};
 use strongroom_model::object::template::{Asker, Draft, Origin, merge};
 use strongroom_model::object::{AttributeType, Object, Template, Value};
 
-/// The keys of one derivation.
+/// The input keys of one derivation.
 pub struct Sources<K> {
     pub base: K,
     pub inputs: Vec<K>,
     mechanism: &'static Mechanism,
-    /// The new key contains its sources ([`joins`]): whatever one of them forbids is forbidden (§6.43).
+    /// Whether the new key contains its sources verbatim ([`contains_source_bytes`]). It then inherits the restrictions
+    /// of each (§6.43).
     joined: bool,
-    /// The new key is a step on the way to others, which the same base key also derives in one call.
+    /// Whether the new key is an intermediate value, from which keys follow that the base key also derives in one call.
     step: bool,
-    /// SP 800-108 has rules of its own (§6.42): the new key is always sensitive, or never extractable, if any source
+    /// Whether SP 800-108's rules apply (§6.42): the new key is always-sensitive, or never-extractable, if any source
     /// is.
     any: bool,
 }
 
-/// Whether the new key contains bytes of its sources as they are: joined keys do, and so does IKE version 1 without a
-/// seed.
+/// Returns whether the new key contains bytes of its sources verbatim, as with the key-joining mechanisms and with
+/// IKEv1 without a seed.
 fn joins(mechanism: &Mechanism, params: &Params, length: Option<u64>) -> bool {
     mechanism.needs == Some(Switch::JoinedKeys) || is_cut(mechanism, params, length)
 }
 
-/// Whether IKE version 1 cuts the new key out of its base key. Keys that are longer than its function's output are
-/// computed.
+/// Returns whether IKEv1 just truncates the base key. Keys longer than the PRF's output are computed instead.
 fn is_cut(mechanism: &Mechanism, params: &Params, length: Option<u64>) -> bool {
     let Params::Ike(ike) = params else { return false };
     mechanism.id == CKM_IKE1_EXTENDED_DERIVE
@@ -41,16 +41,16 @@ fn is_cut(mechanism: &Mechanism, params: &Params, length: Option<u64>) -> bool {
         && length.is_none_or(|length| length <= ike.prf.length() as u64)
 }
 
-/// Whether somebody who can read the new key, of this length in bytes, has the old ones, too.
+/// Returns whether reading the new key, of `length` bytes, would reveal its sources.
 pub fn copies(mechanism: &Mechanism, params: &Params, length: Option<u64>) -> bool {
     joins(mechanism, params, length) || params.runs_over_keys().is_some_and(|over| over.by_cipher)
 }
 
-/// The shortest block of a hash in HMAC, in bytes. HMAC replaces keys that are longer than a block by their digests.
+/// The smallest HMAC block size in bytes. HMAC replaces a key longer than a block with its digest.
 const BLOCK: usize = 64;
 
 impl<K: Deref<Target = Key>> Sources<K> {
-    /// Checks the rules that hold whatever the new key is.
+    /// Collects the sources, and checks the rules that do not depend on the new key's template.
     pub fn new(
         allowed: Allowed,
         mechanism: &'static Mechanism,
@@ -61,9 +61,9 @@ impl<K: Deref<Target = Key>> Sources<K> {
     ) -> Result<Sources<K>> {
         let step = match params {
             Params::Hkdf { extract, expand, .. } => *extract && !expand,
-            // These mechanisms make digests.
+            // These mechanisms compute digests.
             Params::None | Params::MacLength(_) => base.value().len() > BLOCK,
-            // Somebody who knows a cipher's key can choose data that cancels itself.
+            // An attacker who knows the cipher's key can choose data that cancels out.
             _ => params.runs_over_keys().is_some_and(|over| over.alone || over.by_cipher),
         };
         let (joined, any) = (joins(mechanism, params, length), matches!(params, Params::Kdf(_)));
@@ -82,14 +82,15 @@ impl<K: Deref<Target = Key>> Sources<K> {
         std::iter::once(&self.base).chain(&self.inputs)
     }
 
-    /// The keys whose cipher or HMAC makes the new key from given data.
+    /// Returns the keys that key the cipher or HMAC of the derivation.
     fn keying(&self, params: &Params) -> &[K] {
         match params {
             _ if self.joined => &[],
             // The salt, if it is a key.
             Params::Hkdf { extract: true, .. } => &self.inputs,
             Params::Ike(ike) if ike.data_as_key => &[],
-            // These make digests. HMAC takes the same digest, but only of a long key.
+            // These mechanisms compute digests. That matters only for a long key, which HMAC replaces with the same
+            // digest.
             Params::None | Params::MacLength(_) if !self.step => &[],
             _ => std::slice::from_ref(&self.base),
         }
@@ -111,8 +112,8 @@ impl<K: Deref<Target = Key>> Sources<K> {
         }
     }
 
-    /// A key's template, completed by all that its sources impose. What their owners demand comes first, since the
-    /// rules look at the whole template.
+    /// Adds everything that the sources impose to a new key's template. CKA_DERIVE_TEMPLATE is merged first, because
+    /// the rules examine the complete template.
     pub fn protect(&self, allowed: Allowed, template: Template) -> Result<Template> {
         let said = self.all().try_fold(template, |made, from| bound(from, CKA_DERIVE_TEMPLATE, made))?;
         self.all().try_fold(said, |made, from| {
@@ -121,7 +122,7 @@ impl<K: Deref<Target = Key>> Sources<K> {
         })
     }
 
-    /// Whether a new key may have this length. `many`: how many keys the call makes.
+    /// Checks that the new key may have this length. `key_count` is the number of keys that the call derives.
     pub fn may_have_length(
         &self,
         allowed: Allowed,
@@ -133,27 +134,27 @@ impl<K: Deref<Target = Key>> Sources<K> {
             return Ok(());
         }
         let unit = match many {
-            // Other keys can be derived from it, here or when it comes back.
+            // Further keys can be derived from it, either directly or after it is exported and unwrapped again.
             _ if new.flag(CKA_DERIVE) || new.flag(CKA_EXTRACTABLE) => 8,
             1 => 1,
-            // Its length decides where the next key begins. TLS has two keys of each length.
+            // Its length determines where the next key starts. TLS derives two keys of each length.
             _ if tls12::derives(self.mechanism) => 4,
             _ => 8,
         };
         self.all().try_for_each(|key| super::may_have_length(allowed, key, length, unit))
     }
 
-    /// Whether anybody may read all sources.
+    /// Returns whether all sources are readable without a login.
     pub fn are_public(&self) -> bool {
         self.all().all(|key| !key.is_private() && !key.object().is_hidden())
     }
 
-    /// Whether a source demands something of what is derived from it. A data object cannot fulfil that.
+    /// Returns whether any source has a non-empty CKA_DERIVE_TEMPLATE, which a data object cannot satisfy.
     pub fn demand_keys(&self) -> bool {
         self.all().any(|key| imposed(key, CKA_DERIVE_TEMPLATE).is_some_and(|imposed| !imposed.is_empty()))
     }
 
-    /// The derivation as a service to be approved, with a source that is not approved if there is one.
+    /// Describes the derivation as a service for FIPS approval, using an unapproved source if there is one.
     pub fn service<'a>(&'a self, params: &'a Params, makes: Option<u64>) -> Service<'a> {
         let service =
             |key| Service { mechanism: self.mechanism, usage: CKA_DERIVE, params, key: Some(key), makes };
@@ -161,8 +162,8 @@ impl<K: Deref<Target = Key>> Sources<K> {
         service(worst.unwrap_or(&self.base))
     }
 
-    /// The checked template of a key to derive, and its length in bytes if the template or the key type determines it.
-    /// `many`: how many keys the call makes.
+    /// Checks and completes the template of a derived key. Also returns its length in bytes, if the template or key
+    /// type determines it. `key_count` is the number of keys that the call derives.
     pub fn key(
         &self,
         allowed: Allowed,
@@ -186,8 +187,7 @@ impl<K: Deref<Target = Key>> Sources<K> {
         Ok((draft, length))
     }
 
-    /// The data object that a mechanism for data derives. It is as private as the base key, unless its template says
-    /// otherwise.
+    /// Checks and completes the template of a derived data object. CKA_PRIVATE defaults to the base key's value.
     pub fn data(&self, asker: Asker, mut template: Template) -> Result<(Draft, Option<usize>)> {
         if self.demand_keys() {
             return Err(Error::TemplateInconsistent);
@@ -195,15 +195,15 @@ impl<K: Deref<Target = Key>> Sources<K> {
         let place = template.iter().position(|(kind, _)| *kind == CKA_VALUE_LEN);
         let said = place.map(|place| template.remove(place).1);
         let said = if let Some(Value::Ulong(said)) = said { Some(said) } else { None };
-        // OpenSSL's provider sends the type that a key would have.
+        // OpenSSL's provider passes a key type even for a data object.
         template.retain(|(kind, _)| *kind != CKA_KEY_TYPE);
         let template = completed(template, &self.base, &[CKA_PRIVATE]);
         Ok((Draft::new(self.origin(), Some(CKO_DATA), None, template, asker)?, length(said)?))
     }
 }
 
-/// A template, completed by the protection of a key that becomes part of the new one (§6.43): the new key is as
-/// sensitive, and as little extractable.
+/// Adds the protection of `part`, a key that becomes part of the new one, to the template (§6.43). The new key is at
+/// least as sensitive, and no more extractable.
 fn joined(template: Template, part: &Key) -> Result<Template> {
     let flag = |kind: AttributeType| part.object().flag(kind);
     let mut imposed = Vec::new();
@@ -219,7 +219,7 @@ fn joined(template: Template, part: &Key) -> Result<Template> {
     merge(template, &imposed)
 }
 
-/// The longest key that may be derived, in bytes.
+/// The maximum length of a derived key, in bytes.
 const LONGEST: usize = 1 << 16;
 
 fn length(said: Option<u64>) -> Result<Option<usize>> {
@@ -230,14 +230,14 @@ fn length(said: Option<u64>) -> Result<Option<usize>> {
     Ok(length)
 }
 
-/// A template, completed by the base key's own values for `kinds`. Attributes that the template or CKA_DERIVE_TEMPLATE
-/// sets stay as they are.
+/// Copies the base key's values for the flags in `kinds` into the template, unless the template or CKA_DERIVE_TEMPLATE
+/// already sets them.
 pub fn completed(mut template: Template, base: &Key, kinds: &[u64]) -> Template {
     let imposed = imposed(base, CKA_DERIVE_TEMPLATE);
     for kind in kinds {
         let mut said = template.iter().chain(imposed.into_iter().flatten());
         if !said.any(|(said, _)| said == kind) {
-            // A key that cannot leave is hidden, whatever CKA_SENSITIVE says.
+            // A non-extractable key is unreadable, whatever CKA_SENSITIVE says.
             let hidden = *kind == CKA_SENSITIVE && base.object().is_hidden();
             template.push((*kind, Value::Bool(hidden || base.object().flag(*kind))));
         }
@@ -245,7 +245,7 @@ pub fn completed(mut template: Template, base: &Key, kinds: &[u64]) -> Template 
     template
 }
 
-/// Makes the new key a generic secret, unless the template says otherwise.
+/// Defaults the key type to generic secret.
 pub fn secret_unless_said(mut template: Template) -> Template {
     if !template.iter().any(|(kind, _)| *kind == CKA_KEY_TYPE) {
         template.push((CKA_KEY_TYPE, Value::Ulong(CKK_GENERIC_SECRET)));
@@ -253,7 +253,7 @@ pub fn secret_unless_said(mut template: Template) -> Template {
     template
 }
 
-/// A template, completed by the type that the mechanism usually makes. IKE version 1 may leave the type open.
+/// Adds the mechanism's default key type to the template. IKEv1 may have no default.
 fn of_usual_type(template: Template, params: &Params) -> Result<Template> {
     let Params::Ike(ike) = params else { return Ok(secret_unless_said(template)) };
     let said = |kind| template.iter().any(|(said, _)| *said == kind);

@@ -1,4 +1,4 @@
-//! The rules for keys that leave under other keys, and for keys that are unwrapped.
+//! Key-protection rules for wrapping and unwrapping.
 
 use super::{
     DATA_USES, KEY_USES, Rule, bound, guards_keys, has_any, has_ciphers, holds, imposed, is_betrayed,
@@ -11,7 +11,7 @@ use strongroom_model::mechanism::{Key, Params, strength};
 use strongroom_model::object::template::{Asker, Draft, Origin};
 use strongroom_model::object::{AttributeType, Object, Template, Value, search};
 
-/// Whether a key may wrap sensitive keys, and unwrap.
+/// Checks that a key may wrap sensitive keys or unwrap, which requires that it has no data usages as well.
 fn may_manage(allowed: Allowed, key: &Key) -> Result<()> {
     if !mixes_uses(key) {
         return Ok(());
@@ -23,7 +23,7 @@ fn may_manage(allowed: Allowed, key: &Key) -> Result<()> {
     unless(allowed, Rule::ManagesOrWorks, Error::KeyFunctionNotPermitted, what)
 }
 
-/// Whether a key may leave the token at all.
+/// Checks that a key can be exported at all.
 pub fn may_leave(key: &Key) -> Result<()> {
     if !matches!(key.class(), CKO_SECRET_KEY | CKO_PRIVATE_KEY) {
         return Err(Error::KeyNotWrappable);
@@ -34,15 +34,15 @@ pub fn may_leave(key: &Key) -> Result<()> {
     Ok(())
 }
 
-/// How many bits of security a key's bytes may have. An AES-XTS key counts half its length, since it is two keys. But
-/// one that was not made here may have a single key's bytes, unwrapped or derived a second time.
+/// Returns the maximum security strength of a key's bytes, in bits. An AES-XTS key counts half its length, since it is
+/// two keys. But one that was not generated here may hold a single key's bytes, unwrapped or derived a second time.
 fn strength_of_bytes(key: &Key) -> u64 {
     let may_be_one = key.key_type() == Some(CKK_AES_XTS) && !key.flag(CKA_LOCAL);
     if may_be_one { strength::of_secret(key.size()) } else { strength::bits(key) }
 }
 
-/// Whether `key` may leave under `wrapping`. `between` is the strength in bits of a key in between, if there is one. A
-/// key that is not sensitive needs little protection here: whoever may wrap it may also read it.
+/// Checks that `key` may be wrapped under `wrapping`. `intermediate_bits` is the strength of the intermediate key, if
+/// there is one. Few rules apply to a non-sensitive key, since anyone who may wrap it may also read it.
 pub fn may_wrap(allowed: Allowed, wrapping: &Key, between: Option<u64>, key: &Key) -> Result<()> {
     let (by, wrapped) = (wrapping, key);
     if wrapped.flag(CKA_WRAP_WITH_TRUSTED) && !by.flag(CKA_TRUSTED) {
@@ -65,8 +65,8 @@ pub fn may_wrap(allowed: Allowed, wrapping: &Key, between: Option<u64>, key: &Ke
     if by.flag(CKA_TRUSTED) {
         return Ok(());
     }
-    // Nobody here knows what the private half of a public key does. A derived key may be known to whoever gave the
-    // other half.
+    // The token cannot know who holds the private key for a public wrapping key. A derived key may be known to the
+    // other party of the key agreement.
     if !is_known_to_nobody(by) {
         let what =
             "somebody outside may know what the wrapping key wraps, and no officer made it CKA_TRUSTED";
@@ -83,10 +83,10 @@ pub fn may_wrap(allowed: Allowed, wrapping: &Key, between: Option<u64>, key: &Ke
     Ok(())
 }
 
-/// Bits of a tag that cannot be guessed.
+/// The minimum tag length in bits. Shorter tags can be guessed.
 const TAG: usize = 96;
 
-/// Whether keys may be wrapped and unwrapped with this parameter.
+/// Checks that these mechanism parameters are safe for wrapping and unwrapping.
 pub fn may_wrap_by(allowed: Allowed, params: &Params) -> Result<()> {
     if params.tag_bits().is_none_or(|bits| bits >= TAG) {
         return Ok(());
@@ -95,9 +95,8 @@ pub fn may_wrap_by(allowed: Allowed, params: &Params) -> Result<()> {
     unless(allowed, Rule::LongTag, Error::MechanismParamInvalid, what)
 }
 
-/// The template of a key to unwrap, completed by what it must be. Nobody knows how the key was protected before. So it
-/// gets all the protection that a key which may be wrapped can have. A key that comes in under a trusted key leaves
-/// only under trusted keys.
+/// Adds the required protection to an unwrapped key's template. Its earlier protection is unknown, so it gets the most
+/// that an extractable key can have. A key unwrapped under a trusted key can be wrapped again only under trusted keys.
 fn protected(allowed: Allowed, unwrapping: &Key, template: Template) -> Result<Template> {
     let mut imposed = Vec::new();
     if holds(allowed, Rule::UnwrappedHidden) && leaves(&template) {
@@ -109,10 +108,12 @@ fn protected(allowed: Allowed, unwrapping: &Key, template: Template) -> Result<T
     strict(template, &imposed)
 }
 
-/// Whether a key may be unwrapped that itself unwraps or derives. Whoever has it in its wrapped form can unwrap it
-/// twice, the second time with a use that reveals what the first one unwraps or derives. The owner of the unwrapping
-/// key can rule out such uses by CKA_UNWRAP_TEMPLATE. That does not help if keys of this token leave under the
-/// unwrapping key, because they may still be here with such a use. For a trusted key, its officer is responsible.
+/// Checks that a key that can itself unwrap or derive may be unwrapped.
+///
+/// Anyone with the wrapped key can unwrap it twice, the second time with a usage that reveals what the first copy
+/// unwraps or derives. The unwrapping key's owner can rule out such usages with CKA_UNWRAP_TEMPLATE. That does not help
+/// if this token's keys can be wrapped under the unwrapping key, because they may still exist here with such a usage.
+/// For a trusted key, the officer is responsible.
 fn may_guard(allowed: Allowed, unwrapping: &Key, new: &Object) -> Result<()> {
     if new.class() != CKO_SECRET_KEY || !new.is_hidden() || unwrapping.flag(CKA_TRUSTED) {
         return Ok(());
@@ -122,12 +123,12 @@ fn may_guard(allowed: Allowed, unwrapping: &Key, new: &Object) -> Result<()> {
         let template = imposed(unwrapping, CKA_UNWRAP_TEMPLATE).filter(|_| only_from_outside);
         template.is_some_and(|template| template.contains(&(*usage, Value::Bool(false))))
     };
-    // A key that also works on data unwraps nothing, and derives nothing that this work reveals.
+    // A key with data usages cannot unwrap, and cannot derive anything that those usages would reveal.
     let unwraps = new.flag(CKA_UNWRAP) && has_ciphers(new) && !has_any(new, &DATA_USES);
     let restricted =
         matches!(new.get(CKA_ALLOWED_MECHANISMS), Some(Value::Mechanisms(list)) if !list.is_empty());
     let derives = new.flag(CKA_DERIVE) && (restricted || !is_betrayed(new));
-    // A key that leaves can come back under another key, with any use.
+    // An extractable key can be wrapped under another key, and unwrapped again with any usage.
     let stays_so = ruled_out(&CKA_EXTRACTABLE);
     let tells_unwrapped = unwraps && !(stays_so && DATA_USES.iter().all(ruled_out));
     let tells_derived = derives && !(stays_so && DATA_USES.iter().chain(&KEY_USES).all(ruled_out));
@@ -138,7 +139,7 @@ fn may_guard(allowed: Allowed, unwrapping: &Key, new: &Object) -> Result<()> {
     unless(allowed, Rule::UnwrapsOnce, Error::TemplateInconsistent, what)
 }
 
-/// The checked template of a key to unwrap.
+/// Checks and completes the template of a key to unwrap.
 pub fn unwrapped(allowed: Allowed, unwrapping: &Key, template: Template, asker: Asker) -> Result<Draft> {
     let template = bound(unwrapping, CKA_UNWRAP_TEMPLATE, template)?;
     may_manage(allowed, unwrapping)?;

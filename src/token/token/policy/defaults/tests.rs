@@ -1,5 +1,5 @@
-//! Tests the tables on both pages about other tokens, and that defaults neither change what a program says nor make a
-//! call fail.
+//! Checks the tables of defaults in the CloudHSM and SoftHSM2 guides, and that defaults never override explicit
+//! attributes or make a call fail.
 
 use super::*;
 use crate::token::policy::page;
@@ -24,7 +24,7 @@ fn draft(class: u64, key_type: Option<u64>, template: Template) -> Result<Draft>
     Draft::new(Origin::Unwrapped, Some(class), key_type, template, Asker::User)
 }
 
-/// The attributes of such an object that have other defaults there, with these values.
+/// Returns the emulated token's defaults for this kind of object that differ from Strongroom's.
 fn differing(
     token: Defaults,
     (class, key_type): (u64, Option<u64>),
@@ -35,8 +35,8 @@ fn differing(
     defaults::of(token, class, key_type, generated).filter(differs).collect()
 }
 
-/// Rows of a table: what is made, attributes, their value there. Attributes with the same value share a row, and so do
-/// objects.
+/// Builds the table's rows as (object kinds, attributes, the emulated token's value). Attributes and object kinds with
+/// the same value share a row.
 fn rows(token: Defaults) -> Vec<(Vec<String>, String, bool)> {
     let mut rows: Vec<(Vec<String>, String, bool)> = Vec::new();
     for (name, class, key_type) in KINDS {
@@ -85,7 +85,7 @@ fn the_pages_have_the_tables() {
     }
 }
 
-/// All templates of up to two flags, each true or false.
+/// Tries all templates of up to two flags, each true or false.
 #[test]
 fn what_is_taken_without_defaults_is_taken_with_them() {
     let flags: Vec<(AttributeType, Value)> = [CKA_SENSITIVE, CKA_EXTRACTABLE, CKA_PRIVATE, CKA_TOKEN]
@@ -119,7 +119,7 @@ fn what_is_taken_without_defaults_is_taken_with_them() {
     assert!(taken > 5000, "only {taken} templates were taken");
 }
 
-/// If one default is refused, the others still apply.
+/// If one default is rejected, the others still apply.
 #[test]
 fn only_what_is_refused_is_left_out() {
     let at = (Defaults::SoftHsm2, Allowed::default());
@@ -135,7 +135,8 @@ fn only_what_is_refused_is_left_out() {
     assert!(!says(&given, CKA_WRAP), "a sensitive key that wraps could not leave");
 }
 
-/// A program gets the same keys on each host of a cluster, or `cluster status` reports the difference.
+/// The option is part of the policy summary, so that `cluster status` reports hosts on which a program would get
+/// different keys.
 #[test]
 fn other_hosts_are_told() {
     let own = SlotConfig::for_test(std::path::Path::new("/nowhere"));
