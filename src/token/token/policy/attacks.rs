@@ -3,7 +3,8 @@
 //! `[slot.allow]` relax the rules individually.
 //!
 //! These rules ignore who the caller is: the attacker is assumed to have a valid user's password. To add a rule, add a
-//! row in `rule.rs`, a switch in `config/allow.rs` if it needs a new one, and a check in the appropriate function.
+//! row in `model/key_rule.rs`, a switch in `model/config/allow.rs` if it needs a new one, and a check in the
+//! appropriate function.
 
 mod derivation;
 mod rule;
