@@ -1,4 +1,4 @@
-//! The sockets that systemd opened for the service (sd_listen_fds(3)).
+//! systemd socket activation: takes over the listening sockets passed to the service (sd_listen_fds(3)).
 #![allow(unsafe_code)]
 
 use rustix::io::{FdFlags, fcntl_setfd};
@@ -11,8 +11,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 /// The first descriptor that systemd passes on. The others follow.
 const FIRST: i32 = 3;
 
-/// The sockets that systemd opened for this process. None when they are asked for again. Error: the number of one, from 1,
-/// where nobody can connect as programs do.
+/// Takes the sockets that systemd passed to this process. Later calls return an empty list. The error is the 1-based
+/// position of a descriptor that is not a usable listening Unix socket.
 pub fn listeners() -> Result<Vec<UnixListener>, i32> {
     static TAKEN: AtomicBool = AtomicBool::new(false);
     let number = |name: &str| std::env::var(name).ok()?.parse::<u32>().ok();
@@ -23,7 +23,7 @@ pub fn listeners() -> Result<Vec<UnixListener>, i32> {
         let socket = unsafe { OwnedFd::from_raw_fd(FIRST + place) };
         let is_right =
             socket_domain(&socket) == Ok(AddressFamily::UNIX) && socket_acceptconn(&socket) == Ok(true);
-        // Programs that this one starts have no business with it.
+        // Child processes must not inherit the socket.
         let closes = fcntl_setfd(&socket, FdFlags::CLOEXEC);
         if is_right && closes.is_ok() { Ok(socket.into()) } else { Err(place + 1) }
     };

@@ -1,4 +1,4 @@
-//! The service's side: runs a client's requests, each as a call of the client's own application.
+//! The server side of the admin protocol: executes each request within the client's own PKCS#11 application.
 
 #[cfg(test)]
 mod tests;
@@ -19,13 +19,14 @@ use strongroom_token::admin::LocalSession;
 use strongroom_token::session::Library;
 use strongroom_token::session::application::Host;
 
-/// How many items the lists of a request may have together.
+/// The maximum total number of list items in one request.
 const MOST_ITEMS: usize = 100_000;
 
-/// What an object in a list has as room in an answer, in bytes. Most need a quarter of it.
+/// The response space budgeted for each listed object, in bytes. Most objects need a quarter of it.
 const ROOM_FOR_OBJECT: usize = 1024;
 
-/// Answers one client, after its first byte, until it hangs up. `most`: how many bytes a request may have.
+/// Serves one connection, whose first byte has already been read, until the client disconnects. `max_length` limits a
+/// request, in bytes.
 pub fn serve(
     host: &Host,
     stream: &mut Stream,
@@ -50,7 +51,8 @@ pub fn serve(
     })
 }
 
-/// The answer to a request, or to one that was too long. An error ends the connection: the request made no sense.
+/// Builds the response to a request, including one that was too long. An error means that the request was malformed,
+/// and ends the connection.
 fn answered(
     message: Result<&[u8]>,
     library: &'static Library,
@@ -99,7 +101,7 @@ fn run(
         counts.answered(if name == "login" { "C_Login" } else { "" }, code);
         return done;
     }
-    // The first request of a connection says which slot it is about.
+    // The first request on a connection must select the slot.
     if name != "open" {
         return Err(Fault::Nonsense);
     }

@@ -1,4 +1,4 @@
-//! Who is at the other end of a connection: an account of this host, or a client of a token on another machine.
+//! The identity of a connection's peer: a local Unix account, or an enrolled client on another machine.
 
 use std::net::IpAddr;
 use strongroom_base::error::Result;
@@ -6,17 +6,17 @@ use strongroom_token::Client;
 use strongroom_token::audit::Process;
 use strongroom_token::session::application::{Application, Host};
 
-/// Who has a share of the service, and numbers of their own.
+/// The identity to which quotas and metrics apply.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Account {
-    /// An account of this host, by its number.
+    /// A local Unix account, by uid.
     Unix(u32),
-    /// A client, by its name.
+    /// An enrolled client, by name.
     Client(String),
 }
 
 impl Account {
-    /// Whether it could also write the tokens' files: root, and the account that the service runs as.
+    /// Returns whether this account could write the token files directly: root, or the service's own account.
     pub fn is_of_the_house(&self) -> bool {
         matches!(self, Account::Unix(uid) if *uid == 0 || *uid == rustix::process::geteuid().as_raw())
     }
@@ -35,13 +35,13 @@ impl std::fmt::Display for Account {
 pub struct Caller {
     pub account: Account,
     pub process: Process,
-    /// Whom it may log in as; empty for anybody.
+    /// The users that it may log in as. Empty means any user.
     pub users: Vec<String>,
     /// `None` for an account of this host.
     pub enrolled: Option<Enrolled>,
 }
 
-/// A client, and the one slot that it reaches.
+/// An enrolled client, and the only slot that it can access.
 #[derive(Clone)]
 pub struct Enrolled {
     pub slot: u64,
@@ -60,7 +60,7 @@ impl Caller {
         Caller { account: Account::Client(name), process, users, enrolled: Some(enrolled) }
     }
 
-    /// An application with this caller's rights.
+    /// Creates a PKCS#11 application restricted to this caller's rights.
     pub fn application<'a>(&self, host: &'a Host) -> Result<Application<'a>> {
         let mut application = host.application()?;
         if let Some(enrolled) = &self.enrolled {

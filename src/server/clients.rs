@@ -1,4 +1,4 @@
-//! Who is connected, and who may be.
+//! The registry of connected clients, and admission control for new connections.
 
 use super::callers::{Account, Caller, Enrolled};
 use super::numbers::{self, Counts, Group, Numbers};
@@ -13,7 +13,7 @@ use strongroom_model::config::ServiceConfig;
 use strongroom_token::audit::{Process, time};
 use strongroom_token::session::Library;
 
-/// How long the end of the service waits for calls that are under way.
+/// How long shutdown waits for calls in progress.
 const LAST_CALLS: Duration = Duration::from_secs(5);
 
 struct Client {
@@ -23,7 +23,7 @@ struct Client {
     socket: Arc<Socket>,
     group: Group,
     counts: Arc<Counts>,
-    /// Its sessions and logins. `None`: it has none yet.
+    /// The client's sessions and logins, or `None` if it has none yet.
     library: Option<&'static Library>,
 }
 
@@ -31,27 +31,29 @@ struct Client {
 struct Present {
     last: u64,
     clients: BTreeMap<u64, Client>,
-    /// What clients did. Those that are connected are not in it yet.
+    /// Accumulated usage metrics. The calls of open connections are not included yet.
     numbers: BTreeMap<Group, Numbers>,
     shares: Shares,
-    /// The service ends, so nobody else comes in.
+    /// Set at shutdown, after which no connections are admitted.
     closed: bool,
 }
 
 /// The clients of a service.
 pub struct Clients {
     most: usize,
-    /// How many connections one account may have. A quarter stays for others, if there are any.
+    /// The maximum number of connections per account. A quarter of the total is reserved for other accounts, if there
+    /// are any.
     share: usize,
-    /// How long a client is logged in without giving the PIN again. `None`: as long as it runs.
+    /// How long a login lasts before the PIN is required again. `None` means as long as the client runs.
     login_time: Option<Duration>,
-    /// The accounts that may connect to the socket, each with the users whom it may log in as. `None`: everybody, as anybody.
+    /// The accounts that may connect to the socket, each with the users that it may log in as. `None` allows any
+    /// account and any user.
     accounts: Option<Vec<(u32, Vec<String>)>>,
     present: Mutex<Present>,
     gone: Condvar,
 }
 
-/// A client that is connected, until this is dropped.
+/// An admitted connection. Dropping it removes the client from the registry.
 pub struct Admitted<'a> {
     clients: &'a Clients,
     number: u64,
@@ -61,7 +63,7 @@ pub struct Admitted<'a> {
 }
 
 impl Clients {
-    /// `accounts`: the numbers of the accounts that the configuration names, in its order.
+    /// Creates the registry. `accounts` holds the uids of the configured client accounts, in configuration order.
     pub fn new(config: &ServiceConfig, accounts: &[u32]) -> Clients {
         let named = accounts.iter().zip(&config.clients);
         let accounts = named.map(|(uid, client)| (*uid, client.users.clone())).collect();
@@ -77,7 +79,7 @@ impl Clients {
         }
     }
 
-    /// The caller behind a process of this host. `None`, with the reason in the log, if its account may not connect.
+    /// Returns the caller for a local process. If its account may not connect, logs that and returns `None`.
     pub fn on_this_host(&self, process: Process, uid: u32) -> Option<Caller> {
         let users = match &self.accounts {
             None => Some(Vec::new()),
@@ -92,7 +94,8 @@ impl Clients {
         Some(Caller::on_this_host(process, uid, users?))
     }
 
-    /// Lets a caller in, which this thread will answer. `None`, with the reason in the log, if there are too many.
+    /// Admits a connection that the current thread will serve. If a connection limit is reached, logs that and returns
+    /// `None`.
     pub fn admit(&self, caller: Caller, socket: &Arc<Socket>) -> Option<Admitted<'_>> {
         let caller = Arc::new(caller);
         let Caller { account, process, .. } = &*caller;
@@ -101,7 +104,8 @@ impl Clients {
         if present.closed {
             return None;
         }
-        // Root and the service's own account have places of their own, so that they can always look after it.
+        // Root and the service's account have a separate connection limit, so that they can always administer the
+        // service.
         let alike = present.clients.values().filter(|one| one.is_of_the_house == is_of_the_house);
         let (all, own) = alike
             .fold((0, 0), |(all, own), one| (all + 1, own + usize::from(one.caller.account == *account)));
@@ -136,8 +140,8 @@ impl Clients {
         self.login_time
     }
 
-    /// A line for each client: since when, its account, process and program, how many calls it made, and who is logged in,
-    /// separated by tabs.
+    /// Returns one tab-separated line per client: connection time, account, pid, program, number of calls, and
+    /// logged-in users.
     pub fn list(&self) -> String {
         let line = |client: &Client| {
             let (Caller { account, process, .. }, calls) = (&*client.caller, client.counts.calls());
@@ -149,7 +153,7 @@ impl Clients {
         self.present.lock().clients.values().map(line).collect()
     }
 
-    /// What the clients did until now.
+    /// Returns the usage metrics so far, including open connections.
     pub fn numbers(&self) -> BTreeMap<Group, Numbers> {
         let present = self.present.lock();
         let mut all = present.numbers.clone();
@@ -161,7 +165,7 @@ impl Clients {
         all
     }
 
-    /// The clients of a slot's token that are connected, once for each connection.
+    /// Returns the connections of a slot's enrolled clients.
     pub fn enrolled_at(&self, slot: u64) -> Vec<(Arc<Caller>, Arc<Socket>)> {
         let present = self.present.lock();
         let is_there = |enrolled: &Enrolled| enrolled.slot == slot;
@@ -170,17 +174,17 @@ impl Clients {
         all.map(|client| (Arc::clone(&client.caller), Arc::clone(&client.socket))).collect()
     }
 
-    /// Whether the service ends.
+    /// Returns whether the service is shutting down.
     pub fn is_closed(&self) -> bool {
         self.present.lock().closed
     }
 
-    /// Ends all connections, and waits a while for the calls that are under way.
+    /// Closes all connections, and waits up to `SHUTDOWN_TIMEOUT` for calls in progress.
     pub fn hang_up(&self) {
         let mut present = self.present.lock();
         present.closed = true;
         for client in present.clients.values() {
-            // The calls that are under way are still answered.
+            // Shut down only the read side, so that calls in progress still get their responses.
             let _ = client.socket.shutdown(Shutdown::Read);
         }
         let waits = |present: &mut Present| !present.clients.is_empty();
@@ -189,7 +193,7 @@ impl Clients {
 }
 
 impl Present {
-    /// Where a program is counted.
+    /// Returns the metrics group of a program, and that group's totals.
     fn numbers(&mut self, account: &Account, process: &Process) -> (Group, &mut Numbers) {
         let group = numbers::group(&self.numbers, account, &process.program);
         (group.clone(), self.numbers.entry(group).or_default())
@@ -213,14 +217,14 @@ impl Admitted<'_> {
         self.clients.login_time()
     }
 
-    /// From now on, this library answers the client.
+    /// Registers the library instance that serves this client.
     pub fn is_answered_by(&self, library: &'static Library) {
         if let Some(client) = self.clients.present.lock().clients.get_mut(&self.number) {
             client.library = Some(library);
         }
     }
 
-    /// Whether the connection ends because the service does.
+    /// Returns whether the connection is closing because the service is shutting down.
     pub fn is_sent_away(&self) -> bool {
         self.clients.is_closed()
     }

@@ -1,4 +1,4 @@
-//! The lines of a service's log. Each names the client whose request caused it.
+//! Log formatting for the service. Each line is prefixed with the client whose request caused it.
 
 use strongroom_model::config::Config;
 use strongroom_token::audit::Process;

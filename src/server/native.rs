@@ -1,5 +1,5 @@
-//! The protocol of our own library (`ffi::remote`). It carries each function and mechanism, and one application may have
-//! several connections.
+//! The server side of Strongroom's native protocol (`remote` in the pkcs11 crate). It supports every function and
+//! mechanism, and lets one application use several connections.
 
 use super::callers::{Account, Caller};
 use super::clients::Admitted;
@@ -21,26 +21,26 @@ use strongroom_token::marks;
 use strongroom_token::session::application::{Application, Host};
 use subtle::ConstantTimeEq;
 
-/// An application, for as long as it has a connection.
+/// A PKCS#11 application shared by one or more connections. It lives until the last one closes.
 struct Joined {
     application: Application<'static>,
     account: Account,
     name: protocol::Application,
 }
 
-/// How long a login is kept after its program disconnected without logging out, and how many such logins there are.
+/// How long a resumable login is kept after its client disconnected without logging out.
 const LEFT: Duration = Duration::from_secs(24 * 60 * 60);
 const MOST_LEFT: usize = 1000;
 
 #[derive(Default)]
 pub struct Applications {
-    /// Those that further connections may join, by their numbers.
+    /// The applications that further connections may join, by id.
     all: Mutex<HashMap<u64, Weak<Joined>>>,
-    /// The logins of programs that left without a word, the oldest first.
+    /// The resumable logins of clients that disconnected without logging out, oldest first.
     left: Mutex<VecDeque<(Instant, PathBuf)>>,
 }
 
-/// Removes the files of logins. Without the programs' secrets, nobody opens them.
+/// Removes resumable login files. They cannot be decrypted without the clients' secrets.
 fn forget(kept: impl IntoIterator<Item = PathBuf>) {
     kept.into_iter().for_each(|file| drop(std::fs::remove_file(file)));
 }
@@ -50,7 +50,8 @@ fn number(name: &protocol::Application) -> u64 {
 }
 
 impl Applications {
-    /// The application that a client names, or a new one: whoever joins has its secret and its account.
+    /// Returns the application that a client names, or creates a new one. Joining requires the application's secret and
+    /// the same account.
     fn find(
         &self,
         host: &'static Host,
@@ -85,7 +86,8 @@ impl Applications {
         }
     }
 
-    /// Answers the calls of one connection, after its first byte, until the client hangs up. `most`: the longest request.
+    /// Serves one connection, whose first byte has already been read, until the client disconnects. `max_length` limits
+    /// a request, in bytes.
     pub fn serve(
         &self,
         host: &'static Host,
@@ -102,18 +104,19 @@ impl Applications {
         let mut executor = Executor::new(&joined.application, client);
         let ended = answer_all(stream, &mut executor, client, most);
         match joined.application.library().logged_in_users().is_empty() {
-            // The service ends. Whoever still holds this connection, such as a forked child, comes back to the next one.
+            // The service is shutting down. Keep the logins, so that any process on this connection, such as a forked
+            // child, can resume them after the restart.
             _ if client.is_sent_away() => {}
-            // The program logged out, and no child of it has this connection.
+            // The client logged out, and none of its children has this connection.
             true => forget(executor.kept),
-            // It closed all its descriptors, or was killed.
+            // The client closed all its descriptors, or was killed.
             false => self.leave(executor.kept),
         }
         ended
     }
 }
 
-/// Answers requests until the client hangs up.
+/// Handles requests until the client disconnects.
 fn answer_all(
     stream: &mut Stream,
     executor: &mut Executor<'_>,
@@ -139,7 +142,7 @@ fn answer_all(
             responses.put_before_last(&[&CHANGED[..], &changed].concat());
         }
         incoming.forget();
-        // A client that sent two requests together waits for both responses, and is woken up once.
+        // Batch the responses to pipelined requests, so that the client is woken only once.
         if !incoming.has_message() || responses.written().len() > KEPT {
             stream.write_all(responses.written())?;
             responses.clear();

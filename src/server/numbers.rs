@@ -1,7 +1,7 @@
-//! How much each account and program uses a service.
+//! Usage counters per account and program.
 //!
-//! A connection has counters of its own. So a call costs an atomic increment, and no thread waits for another one. They are
-//! added up when somebody asks.
+//! Each connection has separate counters, so a call costs one atomic increment and threads never contend. The counters
+//! are summed when the metrics are read.
 
 use super::callers::Account;
 use cryptoki_sys::{CK_RV, CKR_BUFFER_TOO_SMALL, CKR_OK};
@@ -11,44 +11,45 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-/// The most programs that an account has numbers of their own for, and the most accounts. All others are counted together,
-/// so that a program that connects under thousands of names takes no memory.
+/// The maximum number of programs per account that are counted separately; `MAX_ACCOUNTS` does the same for accounts.
+/// The rest are aggregated, so that a client connecting under thousands of names cannot exhaust memory.
 const MOST_PROGRAMS: usize = 20;
 const MOST_ACCOUNTS: usize = 100;
 
-/// What one connection did.
+/// The usage counters of one connection.
 pub struct Counts {
     calls: AtomicU64,
     failed: AtomicU64,
     logins: AtomicU64,
-    /// Where the kernel says how much processor time the connection's thread took.
+    /// The `/proc` stat file that reports the CPU time of the connection's thread.
     thread: Option<PathBuf>,
 }
 
-/// Whose numbers these are. `None`: all accounts, or programs, that have none of their own.
+/// The account and program by which usage is aggregated. `None` stands for all accounts or programs that are not
+/// counted separately.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Group {
     pub account: Option<Account>,
     pub program: Option<String>,
 }
 
-/// What a group's programs did since the service began.
+/// A group's total usage since the service started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Numbers {
-    /// Connections that there are now.
+    /// The number of open connections.
     pub connected: u64,
     pub accepted: u64,
     pub refused: u64,
-    /// Calls that were answered, and those of them whose answer was an error.
+    /// The number of completed calls. `failed` counts those that returned an error.
     pub calls: u64,
     pub failed: u64,
     pub logins: u64,
-    /// The processor time of their calls.
+    /// The CPU time spent on calls.
     pub busy: Duration,
 }
 
 impl Counts {
-    /// For a connection that this thread answers.
+    /// Creates the counters for a connection served by the current thread.
     pub fn of_this_thread() -> Counts {
         let thread = std::fs::read_link("/proc/thread-self").ok();
         let thread = thread.map(|thread| PathBuf::from("/proc").join(thread).join("stat"));
@@ -56,7 +57,7 @@ impl Counts {
         Counts { calls: none(), failed: none(), logins: none(), thread }
     }
 
-    /// Counts a call. A question for a length is no error.
+    /// Counts a completed call. `CKR_BUFFER_TOO_SMALL` is a length query, not a failure.
     pub fn answered(&self, name: &str, code: CK_RV) {
         self.calls.fetch_add(1, Relaxed);
         match code {
@@ -70,26 +71,26 @@ impl Counts {
         self.calls.load(Relaxed)
     }
 
-    /// The processor time that the thread took, while another thread asks: whole hundredths of a second.
+    /// Returns the CPU time of the connection's thread, with a resolution of 10 ms. Can be called from any thread.
     pub fn busy(&self) -> Duration {
-        /// What the kernel counts in, on all machines that this library is built for.
+        /// The kernel's clock tick, on all supported platforms.
         const TICK: Duration = Duration::from_millis(10);
         let stat = self.thread.as_ref().and_then(|thread| std::fs::read_to_string(thread).ok());
-        // The thread's name is in brackets. Twelve fields follow it, and then the time in the program and in the kernel.
+        // The thread name is in parentheses. Eleven fields follow it, and then the user and system CPU times.
         let rest = stat.as_ref().and_then(|stat| stat.rsplit_once(") "));
         let times = rest.into_iter().flat_map(|(_, rest)| rest.split(' ').skip(11).take(2));
         times.filter_map(|ticks| ticks.parse::<u32>().ok()).map(|ticks| TICK * ticks).sum()
     }
 }
 
-/// The exact processor time of this thread.
+/// Returns the exact CPU time of the current thread.
 pub fn busy_here() -> Duration {
     let time = clock_gettime(ClockId::ThreadCPUTime);
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }
 
 impl Numbers {
-    /// Adds what a connection did.
+    /// Adds a connection's counters to the totals.
     pub fn add(&mut self, counts: &Counts, busy: Duration) {
         self.calls += counts.calls();
         self.failed += counts.failed.load(Relaxed);
@@ -98,7 +99,7 @@ impl Numbers {
     }
 }
 
-/// The group that a program's numbers go to, among those that there are.
+/// Returns the group under which a program is counted, given the existing groups.
 pub fn group(all: &BTreeMap<Group, Numbers>, account: &Account, program: &str) -> Group {
     let own = Group { account: Some(account.clone()), program: Some(program.to_owned()) };
     if all.contains_key(&own) {

@@ -1,8 +1,9 @@
-//! Turns a row of the table of calls into code that reads the arguments, calls the C function and writes the results.
+//! Macros that expand a row of the call table into code that decodes the arguments, calls the C function and encodes
+//! the results.
 //!
-//! The letters are those of p11-kit's signatures: `u` is a number, `y` a byte, `ay` are bytes, `aA` is a template, `M`
-//! a mechanism, `z` and `s` are labels, and an `f` in front makes it a buffer for results. Kinds that p11-kit writes in
-//! the same way, but that a C function takes in another one, have names of their own.
+//! The letters are those of p11-kit's signatures: `u` is a number, `y` a byte, `ay` a byte array, `aA` a template, `M`
+//! a mechanism, `z` and `s` are labels, and the prefix `f` marks an output buffer. Kinds that share a wire format but
+//! are passed differently to the C function have descriptive names instead.
 
 /// The signature of an argument or a result.
 macro_rules! signature {
@@ -51,10 +52,10 @@ macro_rules! signature {
 }
 pub(super) use signature;
 
-/// Handles the first kind of the arguments, or of the results when no arguments are left, and then the others. `$given`
-/// collects what the function gets, and `$told` the values that are results.
+/// Expands the next argument kind, or the next result kind once no arguments are left, and recurses. `$given`
+/// accumulates the C function's arguments, and `$told` the values to encode as results.
 macro_rules! run {
-    // A kind: makes a `value` of its own, which gives the function one or more arguments, and may be a result.
+    // The common step: binds a fresh `value`, which supplies one or more arguments and may also be a result.
     (@ $x:ident $name:ident ($($given:expr,)*) ($($told:ident)*) $arguments:tt $results:tt
         $value:ident = $made:expr; ($($new:expr),*) ($($result:ident)?)) => {{
         #[allow(unused_mut)]
@@ -79,7 +80,7 @@ macro_rules! run {
         run!(@ $x $name $given $told ($($more)*) $results value = $x.request.data()?;
             (value.pointer(), value.length) ())
     };
-    // The parameter of a message. p11-kit sends the structure as it is, and its pointers mean nothing here.
+    // A per-message parameter. p11-kit sends the raw structure, whose pointers are meaningless in this process.
     ($x:ident $name:ident $given:tt $told:tt (client_pointers $($more:tt)*) $results:tt) => {
         run!(@ $x $name $given $told ($($more)*) $results _value = $x.request.data()?; (null_mut(), 0) ())
     };
@@ -98,7 +99,7 @@ macro_rules! run {
         run!(@ $x $name $given $told ($($more)*) $results value = $x.room()?;
             (value.pointer(), &raw mut value.length) (value))
     };
-    // A buffer that the function fills to its end.
+    // A buffer that the function fills completely.
     ($x:ident $name:ident $given:tt $told:tt (filled_fy $($more:tt)*) $results:tt) => {
         run!(@ $x $name $given $told ($($more)*) $results value = $x.filled_room()?;
             (value.pointer(), value.length) (value))
@@ -112,7 +113,7 @@ macro_rules! run {
         run!(@ $x $name $given $told ($($more)*) $results value = $x.list()?;
             (value.pointer(), &raw mut value.count) (value))
     };
-    // A list whose room and count are two arguments.
+    // A list whose capacity and count are separate arguments.
     ($x:ident $name:ident $given:tt $told:tt (counted_fu $($more:tt)*) $results:tt) => {
         run!(@ $x $name $given $told ($($more)*) $results value = $x.list()?;
             (value.pointer(), value.count, &raw mut value.count) (value))
@@ -128,7 +129,7 @@ macro_rules! run {
     ($x:ident $name:ident ($($given:expr,)*) $told:tt () ([$fixed:expr] $($more:tt)*)) => {
         run!($x $name ($($given,)* $fixed,) $told () ($($more)*))
     };
-    // These results came with their buffers.
+    // These results were already registered with their output buffers.
     ($x:ident $name:ident $given:tt $told:tt () (ay)) => { run!($x $name $given $told () ()) };
     ($x:ident $name:ident $given:tt $told:tt () (au)) => { run!($x $name $given $told () ()) };
     ($x:ident $name:ident $given:tt $told:tt () (aAu)) => { run!($x $name $given $told () ()) };
@@ -142,7 +143,7 @@ macro_rules! run {
         run!(@ $x $name $given $told () () value = blank::<$structure>(); (&raw mut value) (value))
     };
 
-    // The calls that concern the application.
+    // C_Initialize and C_Finalize apply to the client's application, not to the whole library.
     ($x:ident C_Initialize ($($given:expr,)*) () () ()) => {{
         let _ = ($($given,)*);
         let code = $x.client.initialize();
@@ -154,8 +155,8 @@ macro_rules! run {
     }};
     ($x:ident $name:ident ($($given:expr,)*) ($($told:ident)*) () ()) => {{
         let function = LIST_3_2.$name.ok_or(Error::FunctionNotSupported)?;
-        // SAFETY: each pointer leads to a value above, or into the request. Both outlive the call, and are as long as
-        // the function is told. It only reads what is in the request.
+        // SAFETY: each pointer points to a value bound above or into the request. Both outlive the call, and have the
+        // lengths passed to the function. The function only reads the data in the request.
         let code = unsafe { function($($given),*) };
         $x.tell(code, &[$(&$told),*])
     }};

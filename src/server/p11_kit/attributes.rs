@@ -1,4 +1,5 @@
-//! Templates. p11-kit has a fixed list of attributes whose values are more than bytes.
+//! Encoding and decoding of attribute templates. p11-kit has a fixed list of attributes with typed values; all others
+//! are sent as bytes.
 
 use super::exchange::Exchange;
 use super::results::Told;
@@ -9,11 +10,11 @@ use strongroom_base::error::Error;
 use strongroom_model::object::attribute::{self, Shape};
 use zeroize::Zeroizing;
 
-/// The most attributes in a template, and how deep templates may lie inside templates: as in `ffi`.
+/// The maximum number of attributes in a template. This and `MAX_TEMPLATE_DEPTH` match the limits of the pkcs11 crate.
 const MOST: usize = 256;
 const DEEPEST: usize = 3;
 
-/// How a value is written.
+/// The wire format of an attribute value.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Form {
     Byte,
@@ -26,10 +27,10 @@ enum Form {
 /// IBM's attributes, which p11-kit knows since version 1.
 const IBM_BYTES: [CK_ATTRIBUTE_TYPE; 7] = [0x10001, 0x10002, 0x10003, 0x10004, 0x10008, 0x1000c, 0x1000d];
 const IBM_NUMBERS: [CK_ATTRIBUTE_TYPE; 3] = [0x10005, 0x1000a, 0xd0001];
-/// And those since version 2.
+/// IBM's numeric attributes added in protocol version 2.
 const IBM_NEWER_NUMBERS: [CK_ATTRIBUTE_TYPE; 2] = [0xd0009, 0xd0101];
 
-/// A date is written as its bytes are.
+/// Returns the wire format of an attribute type. Dates are sent as bytes.
 fn form(kind: CK_ATTRIBUTE_TYPE, version: u8) -> Form {
     match kind {
         CKA_TOKEN
@@ -90,21 +91,21 @@ fn form(kind: CK_ATTRIBUTE_TYPE, version: u8) -> Form {
     }
 }
 
-/// What an attribute's pointer leads to, if not into the request.
+/// The owned memory that an attribute's pointer refers to, unless it points into the request.
 enum Memory {
     Nothing,
     Bytes(Zeroizing<Vec<u8>>),
     Template(Template),
 }
 
-/// A template as C has it, with the memory behind it.
+/// A `CK_ATTRIBUTE` array, with the memory that its entries point to.
 pub struct Template {
     entries: Vec<CK_ATTRIBUTE>,
     memory: Vec<Memory>,
 }
 
 impl Template {
-    /// A template with values, or one with buffers for values, as `one` reads it.
+    /// Reads a template, using `read_attribute` to decode each entry as a value or as an output buffer.
     fn read_with(
         exchange: &mut Exchange<'_, '_, '_>,
         depth: usize,
@@ -124,7 +125,8 @@ impl Template {
         Template::read_with(exchange, 0, value)
     }
 
-    /// A template with buffers, which is the last argument. So the right way to read it ends where the request does.
+    /// Reads a template of output buffers. Its encoding varies between clients, but it is the last argument, so the
+    /// correct variant is the one that consumes the whole request.
     pub fn read_room(exchange: &mut Exchange<'_, '_, '_>) -> Result<Template> {
         let (request, left) = (exchange.request, exchange.left);
         let mut ways = [Lists::Filled, Lists::All, Lists::None].into_iter().map(|lists| {
@@ -144,7 +146,7 @@ impl Template {
     }
 }
 
-/// An attribute with a pointer into its own memory.
+/// Builds an attribute that points into `memory`.
 fn owned(kind: CK_ATTRIBUTE_TYPE, mut memory: Memory) -> (CK_ATTRIBUTE, Memory) {
     let (place, length): (CK_VOID_PTR, usize) = match &mut memory {
         Memory::Nothing => (null_mut(), 0),
@@ -164,7 +166,7 @@ fn value(exchange: &mut Exchange<'_, '_, '_>, depth: usize) -> Result<(CK_ATTRIB
         return Ok((given, Memory::Nothing));
     }
     let length = request.short()? as usize;
-    // A number shorter than its type is passed on as it is: the function says what is wrong with it.
+    // A number shorter than its type is passed on unchanged, so that the C function reports the error.
     let cut = |bytes: &[u8]| bytes.get(..length).map(|bytes| Memory::Bytes(Zeroizing::new(bytes.to_vec())));
     let memory = match form(kind, version) {
         Form::Byte => cut(&[request.byte()?]).ok_or(Stop::Malformed)?,
@@ -193,12 +195,13 @@ fn value(exchange: &mut Exchange<'_, '_, '_>, depth: usize) -> Result<(CK_ATTRIB
     Ok(owned(kind, memory))
 }
 
-/// Which buffers for templates come with a list of the attributes inside. Clients of one version differ in this.
+/// Which output buffers for nested templates include a list of their attributes. This varies between clients with the
+/// same protocol version.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Lists {
     /// Buffers that are not NULL: since p11-kit 0.25.6.
     Filled,
-    /// All buffers. The list of NULL is empty: 0.25.4 and 0.25.5.
+    /// All buffers, with an empty list for NULL: p11-kit 0.25.4 and 0.25.5.
     All,
     /// No buffer: older versions, which cannot read templates.
     None,
@@ -221,7 +224,7 @@ fn room(exchange: &mut Exchange<'_, '_, '_>, depth: usize, lists: Lists) -> Resu
     Ok(owned(kind, memory))
 }
 
-/// The attributes come with the return values that concern single ones, and say it themselves.
+/// Per-attribute errors are sent together with the template, followed by the return code.
 impl Told for Template {
     fn comes_with(&self, code: CK_RV) -> bool {
         matches!(code, CKR_ATTRIBUTE_SENSITIVE | CKR_ATTRIBUTE_TYPE_INVALID | CKR_BUFFER_TOO_SMALL)
@@ -246,7 +249,7 @@ impl Template {
     }
 }
 
-/// Writes a length and the value. If only the length was asked for, an empty value takes the value's place.
+/// Writes an attribute's length and value. For a length query, the value is empty.
 fn tell_value(entry: &CK_ATTRIBUTE, memory: &Memory, exchange: &mut Exchange<'_, '_, '_>) -> Result<()> {
     const ENTRY: usize = size_of::<CK_ATTRIBUTE>();
     const WIDTH: usize = size_of::<CK_ULONG>();

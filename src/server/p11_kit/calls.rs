@@ -1,4 +1,5 @@
-//! The table of calls. Each row says how p11-kit writes a call, and `arguments` makes the code of it.
+//! The table of p11-kit RPC calls, and their dispatch. Each row gives a call's wire signature, which the macros in
+//! `arguments` expand into its handler.
 #![allow(unsafe_code)]
 
 use super::Client;
@@ -128,13 +129,13 @@ calls! {
     89 C_DeriveKey(u M u aA) -> (derived);
 }
 
-/// Writes an error, in place of what stands in the answer.
+/// Replaces the response written so far with an error.
 pub fn refuse(answer: &mut Writer, code: CK_RV) {
     begin(answer, 0, "u");
     answer.number(code);
 }
 
-/// Reads a request and writes its answer. The only error is a request that breaks the protocol.
+/// Decodes and executes a request, and writes its response. Fails only if the request violates the protocol.
 pub fn answer(
     request: &[u8],
     answer: &mut Writer,

@@ -1,4 +1,4 @@
-//! One call while it is answered: its arguments, the memory for its results, and the answer.
+//! The state of one p11-kit call: its arguments, its output buffers and its response.
 #![allow(unsafe_code)]
 
 use super::Client;
@@ -19,11 +19,12 @@ const EMPTY: u32 = u32::MAX;
 pub struct Exchange<'a, 'b, 'c> {
     pub request: Reader<'a>,
     pub answer: &'b mut Writer,
-    /// The version that both sides speak.
+    /// The negotiated protocol version.
     pub version: u8,
-    /// How much memory the client may still ask for in this call.
+    /// How many more bytes of output buffers the client may request in this call.
     pub left: usize,
-    /// What the client gets with the mechanism of C_DeriveKey: whether it has a parameter. `None`: it never has one.
+    /// Whether the mechanism had a parameter, which the response to C_DeriveKey repeats. `None` if the mechanism never
+    /// has one.
     pub has_parameter: Option<bool>,
     pub call: &'static Call,
     /// The first argument of all calls that have a mechanism.
@@ -38,13 +39,14 @@ impl Exchange<'_, '_, '_> {
         if is_right { Ok(()) } else { Err(Error::GeneralError.into()) }
     }
 
-    /// The flags of C_WaitForSlotEvent. A call that waits would keep the client from all others.
+    /// Reads the flags of C_WaitForSlotEvent. Blocking is not supported, because it would hold up all of the client's
+    /// other calls.
     pub fn unblocked(&mut self) -> Result<CK_FLAGS> {
         let flags = self.request.number()?;
         if flags & CKF_DONT_BLOCK == 0 { Err(Error::FunctionNotSupported.into()) } else { Ok(flags) }
     }
 
-    /// A token's label. Old clients also send what lies behind it in the program's memory.
+    /// Reads a token label. Old clients also send the memory that follows it, which is ignored.
     pub fn label(&mut self) -> Result<[CK_UTF8CHAR; 32]> {
         let given = self.request.array()?.ok_or(Error::ArgumentsBad)?;
         let mut label = [b' '; 32];
@@ -52,27 +54,29 @@ impl Exchange<'_, '_, '_> {
         Ok(label)
     }
 
-    /// Memory of zeros for a result.
+    /// Allocates a zeroed output buffer, charged to this call's memory budget.
     pub fn memory(&mut self, length: usize) -> Result<Zeroizing<Vec<u8>>> {
         self.left = self.left.checked_sub(length).ok_or(Error::HostMemory)?;
         Ok(Zeroizing::new(heap::zeros(length)?))
     }
 
-    /// A buffer for bytes. More than a client may ask for becomes as much as it may: no result is larger.
+    /// Reads the size of a byte buffer and allocates it. The size is capped at the remaining budget, since no result is
+    /// larger.
     pub fn room(&mut self) -> Result<Room> {
         let said = self.request.short()?;
         let length = if said == EMPTY { 0 } else { (said as usize).min(self.left) };
         Ok(Room { bytes: self.memory(length)?, is_there: said != 0, length: length as CK_ULONG })
     }
 
-    /// A buffer that the call fills to its end. A smaller one will not do: the client would take it for the whole.
+    /// Allocates a buffer that the call fills completely. Fails instead of capping it, because the client would treat a
+    /// shorter one as complete.
     pub fn filled_room(&mut self) -> Result<Room> {
         let mut said = self.request;
         let (said, room) = (said.short()?, self.room()?);
         if room.length < said as CK_ULONG && said != EMPTY { Err(Error::HostMemory.into()) } else { Ok(room) }
     }
 
-    /// A buffer for the signature, if this is the last part of the message.
+    /// Allocates the signature buffer, which exists only for the last part of a message.
     pub fn last_room(&mut self) -> Result<LastRoom> {
         let is_last = self.request.byte()? != 0;
         let mut room = self.room()?;
@@ -82,7 +86,7 @@ impl Exchange<'_, '_, '_> {
         Ok(LastRoom { room, is_last })
     }
 
-    /// A buffer for numbers.
+    /// Reads the size of a buffer of `CK_ULONG` values and allocates it.
     pub fn list(&mut self) -> Result<List> {
         const WIDTH: usize = size_of::<CK_ULONG>();
         let count = (self.request.short()? as usize).min(self.left / WIDTH);
@@ -91,7 +95,7 @@ impl Exchange<'_, '_, '_> {
         Ok(List { numbers: vec![0; count], count: count as CK_ULONG })
     }
 
-    /// Ends what C_EncryptInit has begun.
+    /// Cancels the operation that C_EncryptInit started.
     pub fn end_encryption(&self) {
         if let ("C_EncryptInit", Some(start)) = (self.call.name, LIST_3_2.C_EncryptInit) {
             // SAFETY: NULL in place of the mechanism ends the operation.
@@ -99,7 +103,7 @@ impl Exchange<'_, '_, '_> {
         }
     }
 
-    /// Writes what a call returned. A few return values come with results, the others alone.
+    /// Writes the results of a call. An error code is sent without results, unless one of them accompanies that code.
     pub fn tell(&mut self, code: CK_RV, results: &[&dyn Told]) -> Result<()> {
         if code != CKR_OK && !results.iter().any(|result| result.comes_with(code)) {
             return Err(Stop::Refused(code));
@@ -109,17 +113,17 @@ impl Exchange<'_, '_, '_> {
     }
 }
 
-/// Begins an answer, anew if something stands there.
+/// Starts a response, discarding anything written so far.
 pub fn begin(answer: &mut Writer, number: u32, signature: &str) {
     answer.cut(MESSAGE);
     answer.short(number as usize);
     answer.array(Some(signature.as_bytes()));
 }
 
-/// A client's buffer for bytes, here.
+/// The server's copy of a client's output buffer for bytes.
 pub struct Room {
     pub bytes: Zeroizing<Vec<u8>>,
-    /// Otherwise the client gave NULL, to ask for the length.
+    /// False if the client passed NULL to query the length.
     pub is_there: bool,
     pub length: CK_ULONG,
 }
@@ -130,20 +134,20 @@ impl Room {
     }
 }
 
-/// A buffer that only the last call of several has.
+/// An output buffer that is present only in the last call of a multi-part operation.
 pub struct LastRoom {
     pub room: Room,
     is_last: bool,
 }
 
 impl LastRoom {
-    /// Where the function writes the length. NULL says that there is more to come.
+    /// Returns the length pointer for the C function. NULL means that more parts follow.
     pub fn length(&mut self) -> *mut CK_ULONG {
         if self.is_last { &raw mut self.room.length } else { null_mut() }
     }
 }
 
-/// A client's buffer for numbers, here. An empty one stands for NULL.
+/// The server's copy of a client's output buffer for `CK_ULONG` values. An empty one represents NULL.
 pub struct List {
     pub numbers: Vec<CK_ULONG>,
     pub count: CK_ULONG,

@@ -1,10 +1,9 @@
-//! The protocol of p11-kit's `p11-kit-client.so`, which every distribution has.
+//! The server side of p11-kit's RPC protocol, as used by `p11-kit-client.so`, which every Linux distribution ships.
 //!
-//! A connection begins with a byte from each side: the versions that they speak. Then the client sends one request
-//! for each C function that its program calls: the function's number, the signature of the arguments, and the
-//! arguments. `calls` has the table of functions.
+//! A connection starts with version negotiation: one byte from each side. The client then sends one request per PKCS#11
+//! call: the function's number, the signature of the arguments, and the arguments. `calls` has the table of functions.
 //!
-//! There are three versions, and this server speaks all of them: 0 (p11-kit 0.24), 1 (0.25.0 to 0.25.5) and 2.
+//! All three protocol versions are supported: 0 (p11-kit 0.24), 1 (0.25.0 to 0.25.5) and 2.
 
 mod arguments;
 mod attributes;
@@ -24,21 +23,22 @@ use strongroom_client::transport::stream::Socket;
 use transport::Requests;
 use wire::Writer;
 
-/// The newest version of the protocol that is spoken here.
+/// The highest supported protocol version.
 const NEWEST: u8 = 2;
 
-/// What C_Initialize and C_Finalize of a client begin and end.
+/// The PKCS#11 application that a client's C_Initialize starts and its C_Finalize ends.
 pub trait Application {
     fn initialize(&self) -> CK_RV;
     fn finalize(&self) -> CK_RV;
-    /// Waits until the client may begin a call, which runs until the answer is dropped.
+    /// Waits until the client's quota allows another call. The call counts as running until the returned guard is
+    /// dropped.
     fn turn(&self) -> Turn<'_>;
-    /// Hears of each call that returned.
+    /// Records a completed call.
     fn answered(&self, name: &str, code: CK_RV);
 }
 
-/// Answers one client's calls until it hangs up. `most`: how many bytes a request may have, and the buffers for its
-/// results.
+/// Serves one client until it disconnects. `max_length` limits the size of a request and of its output buffers, in
+/// bytes.
 pub fn serve(stream: &Socket, application: &dyn Application, most: usize) -> io::Result<()> {
     let most = most.min(wire::TOO_LONG - 1);
     let mut requests = Requests::new(stream, most);
@@ -62,7 +62,7 @@ pub fn serve(stream: &Socket, application: &dyn Application, most: usize) -> io:
     Ok(())
 }
 
-/// Ends the application when the connection ends, whatever ends it.
+/// A connection's application state. Dropping it finalises the application, however the connection ended.
 struct Client<'a> {
     application: &'a dyn Application,
     is_initialized: bool,

@@ -1,4 +1,4 @@
-//! How the results of calls are written.
+//! Encoding of call results in the p11-kit protocol.
 #![allow(unsafe_code)]
 
 use super::exchange::{Exchange, LastRoom, List, Room};
@@ -6,9 +6,9 @@ use super::wire::{Result, Writer};
 use cryptoki_sys::*;
 use strongroom_base::error::Error;
 
-/// A result, as its memory is after the call.
+/// An output of a call that can be encoded into the response.
 pub trait Told {
-    /// Whether the client gets this result with a return value that is not CKR_OK.
+    /// Returns whether this result is sent even with the error `code`.
     fn comes_with(&self, _code: CK_RV) -> bool {
         false
     }
@@ -23,7 +23,7 @@ impl Told for CK_ULONG {
     }
 }
 
-/// Without bytes, the length is the one that the client needs.
+/// If no data is returned, the response carries the required length.
 impl Told for Room {
     fn comes_with(&self, code: CK_RV) -> bool {
         code == CKR_BUFFER_TOO_SMALL
@@ -88,9 +88,10 @@ impl Told for List {
     }
 }
 
-/// Memory for a structure that a call fills in.
+/// Returns a zeroed output structure for a call to fill in.
 pub fn blank<T: Told>() -> T {
-    // SAFETY: `Told` is implemented for C structures of numbers and bytes, for which zeros are valid.
+    // SAFETY: `run!` calls this only for C structures of numbers and bytes, for which zeros are valid. Other
+    // implementors of `CallResult` contain a `Vec`, and must not be used here.
     unsafe { std::mem::zeroed() }
 }
 
@@ -118,7 +119,7 @@ impl<const N: usize> Field for [CK_UTF8CHAR; N] {
     }
 }
 
-/// Gives the order of the fields.
+/// Implements result encoding for C structures, with the fields in the listed order.
 macro_rules! structures {
     ($($type:ident: $($field:ident)*;)*) => {$(
         impl Told for $type {

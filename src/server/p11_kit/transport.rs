@@ -1,5 +1,5 @@
-//! Frames on the socket: a number that the answer repeats, the length of the options, the length of the message,
-//! and then both. The options of today's clients mean nothing.
+//! Framing of p11-kit messages. A frame holds a serial number that the response echoes, the length of the options, the
+//! length of the message, and then both. The options are ignored; current clients put nothing meaningful there.
 
 use super::wire::{Reader, Writer};
 use std::io::{Error, ErrorKind, Result, Write};
@@ -9,17 +9,17 @@ use strongroom_crypto::guarded::heap;
 
 const HEADER: usize = 12;
 
-/// What clients send.
+/// Reads request frames from a client.
 pub struct Requests<'a> {
     stream: &'a Socket,
-    /// The most bytes in a request.
+    /// The maximum request length, in bytes.
     most: usize,
     incoming: Incoming,
 }
 
 pub struct Frame<'a> {
     pub number: u32,
-    /// `None`: it was longer than the most bytes, or than there is memory.
+    /// `None` if the request exceeded the length limit or the available memory.
     pub request: Option<&'a [u8]>,
 }
 
@@ -28,13 +28,14 @@ impl<'a> Requests<'a> {
         Requests { stream, most, incoming: Incoming::new(heap::room_for) }
     }
 
-    /// The first byte on a connection: the highest version that the client speaks. `None`: it hung up.
+    /// Reads the first byte of a connection, the client's highest protocol version. Returns `None` if the client
+    /// disconnected.
     pub fn version(&mut self) -> Result<Option<u8>> {
         let came = self.incoming.wait_for(self.stream, 1)?;
         Ok(came.then(|| self.incoming.take(1)[0]))
     }
 
-    /// The next request; `None` if the client hung up after the last one, which is wiped.
+    /// Wipes the previous request and reads the next. Returns `None` if the client disconnected.
     pub fn next(&mut self) -> Result<Option<Frame<'_>>> {
         self.incoming.forget();
         if !self.incoming.wait_for(self.stream, HEADER)? {
@@ -54,16 +55,16 @@ fn header(bytes: &[u8]) -> Result<(u32, usize, usize)> {
     Ok((field()?, field()? as usize, field()? as usize))
 }
 
-/// Begins an answer with room for its header.
+/// Starts a response, reserving space for its header.
 pub fn begin(answer: &mut Writer) {
     answer.raw(&[0; HEADER]);
 }
 
-/// Where the message begins in an answer.
+/// The offset of the message in a response frame.
 pub const MESSAGE: usize = HEADER;
 
-/// Sends an answer with a single system call, and wipes it. A client that is gone is an error, and no signal: the
-/// standard library sends with MSG_NOSIGNAL.
+/// Sends a response with a single system call, and wipes it. A disconnected client causes an error rather than SIGPIPE,
+/// because the standard library sends with MSG_NOSIGNAL.
 pub fn send(mut stream: &Socket, number: u32, answer: &mut Writer) -> Result<()> {
     let length = (answer.bytes().len() - HEADER) as u32;
     answer.bytes_mut()[..4].copy_from_slice(&number.to_be_bytes());

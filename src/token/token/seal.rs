@@ -1,5 +1,5 @@
-//! The token's seals: officers add, exchange and remove what opens the token's file. Other processes go on undisturbed,
-//! because they hold the file key, which stays the same.
+//! Seal management: officers add, rotate and remove the keys that unlock the token file. Other processes are
+//! unaffected, because the file key that they hold does not change.
 
 use crate::audit::{Event, Note};
 use crate::store::{Opened, Provider, Rotation, SealInfo, Store, Wrapping, passphrase};
@@ -12,13 +12,13 @@ use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
 use strongroom_model::config::SealConfig;
 
-/// The result of an exchange.
+/// The result of a seal rotation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SealRotated {
     /// Number of the seal in use now.
     pub number: u32,
     pub provider: Provider,
-    /// Numbers of the seals that were removed: the one that was in use, and what earlier exchanges left.
+    /// The numbers of the removed seals: the one previously in use, and leftovers of earlier rotations.
     pub removed: Vec<u32>,
     /// False when the passphrase stays and only gets a fresh salt.
     pub new_key: bool,
@@ -33,7 +33,7 @@ fn listed(numbers: &[u32]) -> String {
 }
 
 impl Token {
-    /// All seals. This needs no login: whoever can open the file can read as much in it.
+    /// Lists all seals. No login is needed, because anyone who can open the file can read this information.
     pub fn seals(&self) -> Result<Vec<SealInfo>> {
         let store = self.store()?;
         let in_use = store.opened_by(&self.config.seal).unwrap_or_default();
@@ -51,8 +51,8 @@ impl Token {
         Ok((officer, store))
     }
 
-    /// Adds a seal and answers its number. A missing key file is made. `ArgumentsBad` when `seal` opens the token
-    /// already.
+    /// Adds a seal and returns its number. Creates the key file if it is missing. Fails with `ArgumentsBad` if `seal`
+    /// already unlocks the token.
     pub fn add_seal(&self, access: Access<'_>, seal: &SealConfig) -> Result<u32> {
         let (officer, store) = self.for_seals(access)?;
         let wrapping = Wrapping::fresh(seal)?;
@@ -69,11 +69,11 @@ impl Token {
         })
     }
 
-    /// Removes a seal for good. `ArgumentsBad` when no seal has this number. `ActionProhibited` for the last good one
-    /// and, without `force`, for the one that this configuration names.
+    /// Removes a seal permanently. Fails with `ArgumentsBad` if no seal has this number. Fails with `ActionProhibited`
+    /// for the last valid seal and, unless `force` is set, for the configured one.
     pub fn remove_seal(&self, access: Access<'_>, number: u32, force: bool) -> Result<()> {
         let (officer, store) = self.for_seals(access)?;
-        // With `force`, an unreadable configured key is no obstacle: it may be the very one that was lost.
+        // With `force`, ignore an unreadable configured key: it may be the one that was lost.
         let in_use = match store.opened_by(&self.config.seal) {
             Err(_) if force => None,
             known => known?,
@@ -91,9 +91,10 @@ impl Token {
         })
     }
 
-    /// Exchanges the seal in use. A key file gets a fresh key, a passphrase file gets `new_passphrase`. Without one,
-    /// the passphrase stays and gets a fresh salt. The configured file opens the token at every moment.
-    /// `ActionProhibited` for what cannot be written from here: a credential or an environment variable.
+    /// Rotates the seal in use. A key file gets a new key, and a passphrase file gets `new_passphrase`; without one,
+    /// the passphrase is kept with a new salt. The configured file can unlock the token at every point during the
+    /// rotation. Fails with `ActionProhibited` if the seal's source cannot be written: a credential or an environment
+    /// variable.
     pub fn rotate_seal(&self, access: Access<'_>, new_passphrase: Option<Secret>) -> Result<SealRotated> {
         let (officer, store) = self.for_seals(access)?;
         let new = new_passphrase.map(|words| passphrase(words.to_vec())).transpose()?;
@@ -122,7 +123,7 @@ impl Token {
         })
     }
 
-    /// Adds a seal under the new key and answers its number; `None` when the key stays.
+    /// Adds a seal under the new key and returns its number, or `None` if the key does not change.
     pub(in crate::token) fn add_successor(
         &self,
         officer: &Arc<Login>,
@@ -142,9 +143,8 @@ impl Token {
         })
     }
 
-    /// Removes the seal that `add_successor` made, after a failure: its new key is not in its place, so the seal opens
-    /// nothing. If that cannot be written either, or if the key may be in its place, the next exchange removes what is
-    /// left.
+    /// Removes the seal that `add_successor` created, after a failed rotation: its new key was never installed, so the
+    /// seal is useless. If the removal fails too, or the key may have been installed, the next rotation cleans up.
     pub(in crate::token) fn forget_successor(
         &self,
         officer: &Arc<Login>,

@@ -1,4 +1,4 @@
-//! Transactions of the token's file: the audit entries that they write, and when a change counts as done.
+//! Write transactions on the token file: their audit entries, and the durability that they wait for.
 
 use crate::audit::syslog;
 use crate::store::{Change, Commit, Fate, Header, Store, sync_lock};
@@ -7,18 +7,17 @@ use std::time::{Duration, Instant};
 use strongroom_base::error::{Error, Result};
 use strongroom_model::config::{ClusterConfig, Durability};
 
-/// How far a change must have come before its caller gets an answer.
+/// How durable a change must be before the call returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::token) enum Durable {
-    /// As the configuration says: to this host's disk, or to the cluster's majority.
+    /// As configured: on this host's disk, or replicated to a majority of the cluster.
     AsConfigured,
-    /// As the configuration says, but only to this host's disk if this session asked for that
-    /// ([`Token::change_locally`]).
+    /// As configured, unless this session opted for local durability ([`Token::use_local_durability`]).
     ForSession(u64),
-    /// To this host's disk.
+    /// Synced to this host's disk.
     OnDisk,
-    /// Into the file, perhaps not onto the disk. A power failure may undo the change, together with everything after
-    /// it.
+    /// Written to the file, but not necessarily synced. A power failure may undo the change, together with all later
+    /// ones.
     InOrder,
 }
 
@@ -43,7 +42,7 @@ impl Token {
         }
     }
 
-    /// The cluster whose majority must have the change; `None` when this host is enough.
+    /// Returns the cluster whose majority must confirm the change, or `None` if local durability is enough.
     fn majority_for(&self, store: &Store, durable: Durable) -> Option<&ClusterConfig> {
         let cluster = self.config.cluster.as_ref()?;
         let waits = match durable {
@@ -65,7 +64,7 @@ impl Token {
         let mut pending_write = self.majority_writer.ready(self, cluster, until);
         let (result, pending) = self.commit(store, Commit::Durable, |change| {
             let result = work(change)?;
-            // A change that the other members do not need works without them.
+            // A change that is not replicated needs no quorum.
             if change.has_news() {
                 pending_write.as_ref().map_err(|error| *error)?;
             }
@@ -86,12 +85,13 @@ impl Token {
         Ok(result)
     }
 
-    /// From now on, changes through this session are done when this host has them, whatever the configuration says.
+    /// Makes this session's later changes complete once this host has stored them, regardless of the configured
+    /// durability.
     pub fn change_locally(&self, session: u64) {
         self.index.write().set_local(session);
     }
 
-    /// Commits on this host. Answers the headers of the records that the other members need, too.
+    /// Commits locally. Returns the result of `f`, and the headers of the records to replicate.
     fn commit<T>(
         &self,
         store: &Store,
@@ -123,7 +123,7 @@ impl Token {
     }
 }
 
-/// For work that the next login does as well: a full disk must not keep anybody out.
+/// Ignores a disk-full error, for work that the next login repeats: a full disk must not block logins.
 pub(in crate::token) fn unless_full(written: Result<()>) -> Result<()> {
     match written {
         Err(Error::DeviceMemory) => {

@@ -1,4 +1,4 @@
-//! A login: who it is, which keys their password opened, and whether it still counts.
+//! An authenticated login: the user, the keys that their password decrypted, and the checks that it is still valid.
 
 use crate::audit::Person;
 use crate::store::{Change, ReadRecords, Store};
@@ -16,41 +16,43 @@ use strongroom_crypto::Secret;
 use strongroom_model::Id;
 use strongroom_model::token::Role;
 
-/// A person who proved a password, with the keys that it opened. Wiped on drop.
+/// An authenticated user with their decrypted keys, which are wiped on drop.
 pub struct Login {
     pub user: Id,
     pub name: String,
     pub role: Role,
-    /// The token's id at the login. After the token is initialised anew, this login is not valid any more.
+    /// The token's id at login. Reinitialising the token invalidates the login.
     pub(in crate::token) token: Id,
     /// The process that logged in. A forked child inherits its parent's login.
     pub(in crate::token) process: u32,
-    /// The version of the user's credentials that was proved.
+    /// The version of the user's credentials that was verified.
     pub(in crate::token) credential: u64,
     pub(in crate::token) keys: UserKeys,
     /// Keys that this user had earlier.
     pub(in crate::token) earlier: OpenedEarlierKeys,
-    /// When the user gave the password ([`now`]). It wraps around if that was before this machine started.
+    /// When the user entered the password, on the [`now`] clock. Wraps around if that was before this machine booted.
     pub(in crate::token) since: u64,
-    /// The user's logout counter when the password was given. The login ends when the counter is greater.
+    /// The user's logout counter at login. The login ends once the stored counter is greater.
     pub(in crate::token) logouts: u64,
     /// [`User::last_lock`] at the login. Two partitioned hosts may raise the logout counter to the same value.
     pub(in crate::token) last_lock: u64,
-    /// The login ended, for example because the user was deleted. The policy treats it as nobody.
+    /// Set when the login has ended, for example because the user was deleted. The policy then treats the caller as not
+    /// logged in.
     pub(in crate::token) ended: AtomicBool,
-    /// The log has the reason why it ended.
+    /// Whether the reason for the end of the login has been logged.
     pub(in crate::token) explained: AtomicBool,
-    /// [`Change::people`] when the user's record was last compared with this login; 0 for never.
+    /// The value of [`Change::people`] when this login was last validated against the user record, or 0 if never.
     pub(in crate::token) compared: AtomicU64,
 }
 
-/// The seconds since the machine was started. No change of the clock reaches them, and all its processes count alike.
+/// Returns the seconds since boot. This clock is unaffected by changes to the system time, and is the same for all
+/// processes.
 pub fn now() -> u64 {
     clock_gettime(ClockId::Boottime).tv_sec as u64
 }
 
 impl Login {
-    /// The login of a user whose password was right, to the token with this id.
+    /// Creates a login to the token with this id, for a user whose password was verified.
     pub(in crate::token) fn new(token: Id, user: User, keys: UserKeys) -> Login {
         Login {
             user: user.header.id,
@@ -76,7 +78,7 @@ impl Login {
         self
     }
 
-    /// The host's own login, for what is done while nobody is logged in.
+    /// Returns a login as the appliance user, for operations that run while no user is logged in.
     pub(in crate::token) fn of_host(store: &Store) -> Result<Arc<Login>> {
         let known = host::load(store).ok().flatten();
         Ok(Arc::new(Login {
@@ -87,7 +89,7 @@ impl Login {
             token: store.token_id(),
             process: std::process::id(),
             credential: 0,
-            // The host has no keys that open anything, so these are random.
+            // The appliance user can decrypt nothing, so it gets random keys.
             keys: UserKeys::random()?,
             since: now(),
             logouts: 0,
@@ -98,7 +100,7 @@ impl Login {
         }))
     }
 
-    /// How long ago the user gave the password.
+    /// Returns the time since the user entered the password.
     pub fn age(&self) -> Duration {
         Duration::from_secs(now().wrapping_sub(self.since))
     }
@@ -111,8 +113,8 @@ impl Login {
         self.ended.store(true, Ordering::Release);
     }
 
-    /// The error for a program that uses keys after its login ended. The log has the reason once, because a server may try
-    /// again with each connection.
+    /// Returns the error for using keys after the login has ended. The reason is logged only once, because a server may
+    /// retry on every connection.
     pub(in crate::token) fn refused(&self) -> Error {
         if self.explained.swap(true, Ordering::Relaxed) {
             return Error::UserNotLoggedIn;
@@ -161,7 +163,7 @@ impl OpenedEarlierKeys {
         OpenedEarlierKeys(Mutex::new(Rank::Leaf, (earlier_keys, None)))
     }
 
-    /// The user's record changed, so it may list further earlier keys.
+    /// Updates the key history after a change to the user record, which may list more earlier keys.
     pub fn follow(&self, earlier_keys: EarlierKeys) {
         let mut now = self.0.lock();
         if now.0 != earlier_keys {
@@ -177,8 +179,8 @@ pub fn goes_on(user: &User, logouts: u64, login: &Login) -> bool {
     user.public == login.keys.public && logouts <= login.logouts && !was_locked
 }
 
-/// Checks that a login may still write. `UserNotLoggedIn` when the token was initialised anew, or when the login does not
-/// go on.
+/// Checks within a transaction that a login is still valid. Fails with `UserNotLoggedIn` if it is not, or if the token
+/// was reinitialised.
 pub fn still_good(change: &mut Change<'_>, login: &Login) -> Result<()> {
     let people = change.people().unwrap_or(0);
     if login.token == change.token_id() && people != 0 && login.compared.load(Ordering::Acquire) == people {
@@ -193,7 +195,7 @@ pub fn still_good(change: &mut Change<'_>, login: &Login) -> Result<()> {
     }
 }
 
-/// Opens the data key of an object with the user's present keys, or with earlier ones.
+/// Unwraps an object's data key with the user's current or earlier keys.
 pub fn open_data_key(login: &Login, object: Id, wrapped: &[u8]) -> Result<Secret> {
     let open = |keys: &UserKeys| keys.open_data_key(object, login.user, wrapped).ok();
     open(&login.keys).or_else(|| login.earlier().iter().find_map(open)).ok_or_else(|| {
@@ -205,7 +207,7 @@ pub fn open_data_key(login: &Login, object: Id, wrapped: &[u8]) -> Result<Secret
     })
 }
 
-/// A user as an entry of the audit log names them.
+/// Returns a user's identity in the form used by audit entries.
 pub(in crate::token) fn person(id: Id, name: &str, role: Role) -> Person {
     Person { name: name.to_owned(), id: id.to_string(), role: role.short().to_owned() }
 }

@@ -1,5 +1,5 @@
-//! Records of users, of clients, of this host and of the token itself, and the keys that belong to them. Data only: nothing here
-//! decides who may do something.
+//! The stored records of users, clients, the host and the token itself, and their keys. This module holds data only and
+//! makes no access decisions.
 
 pub mod client;
 pub mod earlier_keys;

@@ -1,4 +1,4 @@
-//! An object as it was read from the token's file.
+//! Stored objects in decrypted form, and lookups of their owner and key versions.
 
 use crate::store::{Header, ReadRecords, Record, RecordRow, Term};
 use std::sync::Arc;
@@ -13,12 +13,13 @@ use strongroom_model::object::attribute::{CKA_STRONGROOM_OWNER, CKA_STRONGROOM_S
 #[derive(Clone)]
 pub struct Opened {
     pub header: Header,
-    /// The user whose keys opened it; [`Id::NONE`] for a public object. A private one is served to nobody else.
+    /// The user whose keys decrypted the object, or [`Id::NONE`] for a public object. A private object is served only
+    /// to this user.
     pub holder: Id,
     pub key: Arc<Key>,
 }
 
-/// The owner of a private object, or the maker of a public one, whose body `open` decrypts.
+/// Returns the owner of a private object, or the creator of a public one, whose body is decrypted with `open`.
 pub fn whose(record: &Record, open: impl FnOnce(&Record) -> Result<Secret>) -> Result<Id> {
     if record.header.owner != Id::NONE {
         return Ok(record.header.owner);
@@ -27,8 +28,8 @@ pub fn whose(record: &Record, open: impl FnOnce(&Record) -> Result<Secret>) -> R
     Ok(object.bytes(CKA_STRONGROOM_OWNER).try_into().map_or(Id::NONE, Id))
 }
 
-/// The term of all versions of the key whose first version is this one. The first one itself has it only since there is
-/// a second one.
+/// Returns the index term shared by all versions of the key whose first version is `first`. The first version gets this
+/// term only when a second one is created.
 pub(in crate::token) fn series_term(first: Id) -> Term {
     (CKA_STRONGROOM_SERIES, first.to_string().into_bytes())
 }

@@ -1,33 +1,33 @@
-//! Fields of records about resets: which reset key the token has, requests and approvals, and an officer's part.
+//! Record fields for password resets: reset key ids, reset requests and approvals, and an officer's shareholder status.
 
 use crate::store::Term;
 use std::time::{SystemTime, UNIX_EPOCH};
 use strongroom_model::Id;
 use strongroom_model::object::{Object, Value};
 
-/// How long a request is good, in seconds: a day.
+/// How long a reset request is valid, in seconds: one day.
 const LONGEST_S: u64 = 24 * 60 * 60;
 
-/// A field of the token's own record, with reset policy `keeps`: the public half of the reset key.
+/// The token record's field for the public key of the reset key, with reset policy `keeps`.
 pub const RESET_PUBLIC: u64 = 22;
-/// A field of the token's own record: how many reset keys there were before this one; absent for none.
+/// The token record's field for the number of earlier reset keys. Absent if there were none.
 const RESET_NUMBER: u64 = 27;
 
-/// An officer's part in resets.
+/// An officer's status as a shareholder under reset policy `quorum`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Part {
-    /// They get a share of each user whose password is set from now on. Also the value for all officers under other
-    /// policies.
+    /// The officer receives a share of the reset key of every user whose password is set from now on. Also the value
+    /// for all officers under other policies.
     #[default]
     Holds,
-    /// Another officer knows their password.
+    /// The officer has a temporary password, which another officer knows.
     Given,
-    /// They chose a password and wait for the others' approval.
+    /// The officer has chosen a password and awaits the other officers' approval.
     Waits,
 }
 
 impl Part {
-    /// As a field of the officer's record; `None`: absent.
+    /// Returns the value of the field in the officer's record, or `None` if it is omitted.
     pub(in crate::token) fn number(self) -> Option<u64> {
         match self {
             Part::Holds => None,
@@ -46,23 +46,23 @@ impl Part {
     }
 }
 
-/// Which reset key it is. If two hosts exchanged the reset key independently, all hosts keep the one with the higher
-/// number; the public half breaks a tie.
+/// Identifies a reset key. If two hosts rotated the reset key independently, all hosts keep the one with the higher
+/// number; the public key breaks ties.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ResetKeyId {
-    /// Counts the token's reset keys, from 0.
+    /// The reset key's sequence number, starting at 0.
     number: u64,
-    /// The public half; zeros for the first reset key.
+    /// The public key, or zeros for the first reset key.
     public: [u8; 32],
 }
 
 impl ResetKeyId {
-    /// The id of the next reset key, which has this public half.
+    /// Returns the id of the next reset key, which has this public key.
     pub fn next(&self, public: [u8; 32]) -> ResetKeyId {
         ResetKeyId { number: self.number + 1, public }
     }
 
-    /// The present reset key's id, from the token's own record.
+    /// Reads the current reset key's id from the token record.
     pub fn of(fields: &Object) -> ResetKeyId {
         match fields.number(RESET_NUMBER) {
             Some(number) => {
@@ -72,19 +72,19 @@ impl ResetKeyId {
         }
     }
 
-    /// Writes it into the fields of the token's own record.
+    /// Writes this id into the fields of the token record.
     pub fn tell(&self, fields: &mut Object) {
         fields.set(RESET_NUMBER, Value::Ulong(self.number));
         fields.set(RESET_PUBLIC, Value::Bytes(self.public.to_vec()));
     }
 
-    /// As a field of a user's record; absent for the first reset key.
+    /// Encodes this id as a field of a user record, which is omitted for the first reset key.
     pub fn encode(&self) -> Option<Value> {
         let bytes = [&self.number.to_le_bytes()[..], &self.public].concat();
         (*self != ResetKeyId::default()).then_some(Value::Bytes(bytes))
     }
 
-    /// Finds users whose keys are under this reset key.
+    /// Returns the index term of users whose keys are escrowed under this reset key.
     pub fn term(&self) -> Term {
         (RESET_NUMBER, [&self.number.to_le_bytes()[..], &self.public].concat())
     }
@@ -124,10 +124,10 @@ pub type Shares = Vec<(Id, Vec<u8>)>;
 /// A pending request for a reset.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Request {
-    /// The officer who asked. Approvals are encrypted for them.
+    /// The officer who made the request. Approvals are encrypted for this officer.
     pub officer: Id,
     pub nonce: [u8; 16],
-    /// Seconds since 1970.
+    /// The creation time, in Unix seconds.
     pub begun: u64,
     pub approvals: Shares,
 }
@@ -142,7 +142,7 @@ impl Request {
         Request { officer, nonce, begun: now(), approvals: Vec::new() }
     }
 
-    /// When the request becomes void, in seconds since 1970.
+    /// Returns the expiry time, in Unix seconds.
     pub fn expires(&self) -> u64 {
         self.begun.saturating_add(LONGEST_S)
     }
@@ -167,18 +167,19 @@ impl Request {
         })
     }
 
-    /// A request from the future is void, too: a clock was changed.
+    /// Returns whether the request has expired. A request dated in the future counts as expired, because a clock was
+    /// changed.
     pub(in crate::token) fn is_void(&self) -> bool {
         !(self.begun..=self.expires()).contains(&now())
     }
 
-    /// The purpose that an approval is bound to.
+    /// Returns the associated data that binds an approval to this request.
     pub fn purpose(&self, user: Id, officer: Id) -> Vec<u8> {
         [&b"approval"[..], &user.0, &officer.0, &self.nonce].concat()
     }
 }
 
-/// As the value of a field: officer and ciphertext of each share.
+/// Encodes shares as a field value: each share's officer id and ciphertext.
 pub fn encode_shares(shares: &Shares) -> Value {
     let one = |(place, (officer, sealed)): (usize, &(Id, Vec<u8>))| {
         (place as u64, Value::Bytes([&officer.0[..], sealed].concat()))

@@ -1,6 +1,6 @@
-//! The token's own record: its label, its reset policy, and the numbers of its further fields.
+//! The token record, which holds the label, the reset policy and other token-wide fields.
 //!
-//! Field 20 is in `user.rs`, 22 and 27 are in `resets.rs`, and 30 is in `backup/schedule.rs`.
+//! Field 20 is defined in `user.rs`, 22 and 27 in `resets.rs`, and 30 in `backup/schedule.rs`.
 
 use crate::store::{BodyKey, Change, Header, Kind, ReadRecords};
 use crate::token::Token;
@@ -8,7 +8,7 @@ use strongroom_base::error::{Error, Result};
 use strongroom_model::config::ResetPolicy;
 use strongroom_model::object::{Object, Value};
 
-/// Fields of the token's record, numbered together with those of users.
+/// Field tags of the token record. They share one number space with those of user records.
 const LABEL: u64 = 12;
 const RESET_POLICY: u64 = 13;
 /// How many officers a reset needs, with policy `quorum`.
@@ -52,7 +52,8 @@ pub(in crate::token) trait ReadOwnRecord: ReadRecords {
         Ok(String::from_utf8_lossy(&self.own_field(LABEL)?).into_owned())
     }
 
-    /// What an officer's reset does to a user's keys. Fixed when the token was made.
+    /// Returns the reset policy, which decides what a password reset does to a user's keys. It is fixed at
+    /// initialisation.
     fn reset_policy(&self) -> Result<ResetPolicy> {
         reset_policy_in(&self.own_record()?.1)
     }
@@ -94,7 +95,8 @@ impl Change<'_> {
 }
 
 impl Token {
-    /// What an officer's reset does to a user's keys. Fixed when the token was made.
+    /// Returns the reset policy, which decides what a password reset does to a user's keys. It is fixed at
+    /// initialisation.
     pub fn reset_policy(&self) -> Result<ResetPolicy> {
         self.store()?.reset_policy()
     }

@@ -1,6 +1,6 @@
-//! The record of a user. Its fields are numbered, and encoded in the same form as an object's attributes.
+//! The user record. Its fields have numeric tags, and are encoded like an object's attributes.
 //!
-//! Users and the token's own record share their numbers. 19, 21, 29 and all from 33 on are free.
+//! User records and the token record share one space of tags. 19, 21, 29 and all from 33 up are free.
 
 use crate::store::{BodyKey, Change, Header, Kind, ReadRecords, Record, Term};
 use crate::token::records::earlier_keys::EarlierKeys;
@@ -17,14 +17,14 @@ use strongroom_model::token::Role;
 const NAME: u64 = 1;
 /// The role: 0 for an officer, 1 for a user.
 const ROLE: u64 = 2;
-/// The salt with which Argon2id stretches the password.
+/// The password's Argon2id salt.
 const SALT: u64 = 3;
-/// The memory that Argon2id takes for it.
+/// The Argon2id memory cost, in KiB.
 const MEMORY_KIB: u64 = 4;
-/// The passes that Argon2id makes for it.
+/// The number of Argon2id passes.
 const PASSES: u64 = 5;
-/// The user keys under the key that follows from the password (KEK): nonce 12, then AES-256-GCM of the user's own key 32 and
-/// their X25519 private key 32. Associated data: "user keys".
+/// The user keys, encrypted under the password-derived key (KEK): a 12-byte nonce, then the AES-256-GCM encryption of
+/// the user's 32-byte wrapping key and 32-byte X25519 private key. Associated data: "user keys".
 const KEYS: u64 = 6;
 /// The X25519 public key.
 const PUBLIC: u64 = 7;
@@ -34,15 +34,16 @@ const KEYS_FOR_RESET: u64 = 8;
 /// An officer's copy of the reset key of policy `keeps`, by HPKE.
 const RESET_KEY: u64 = 9;
 const FAILURES: u64 = 10;
-/// Counts new passwords, so that nothing that was proved with an earlier one counts for the present one.
+/// The credential version. It is incremented with each new password, so that verification of an earlier password is not
+/// accepted for the current one.
 const CREDENTIAL: u64 = 11;
-// 12, 13 and 15 are fields of the token's own record (`token.rs`). 14 once counted passwords that were being tried: old
-// records may have it, and nothing follows from it.
+// 12, 13 and 15 are fields of the token record (`token.rs`). 14 used to count password attempts in progress; old
+// records may have it, and it is ignored.
 /// Shares of the user's reset key, each encrypted for an officer.
 const RESET_SHARES: u64 = 16;
 /// The pending request for a reset; absent for none.
 const REQUEST: u64 = 17;
-/// An officer's part in resets, as a number of [`Part`]; absent when they hold shares.
+/// An officer's [`ShareholderStatus`], as a number. Absent for a shareholder.
 const PART: u64 = 18;
 /// A field of the token's own record: the seed of the Ed25519 key that signs the audit log.
 pub const AUDIT_KEY: u64 = 20;
@@ -55,7 +56,7 @@ const ASTRAY: u64 = 25;
 const RESET_WHICH: u64 = 26;
 /// Up to 16 earlier reset keys that an officer received, each as fields 26 and 9. Absent for none.
 const FORMER_RESET_KEYS: u64 = 28;
-/// A tag of 16 bytes for each wrong password that is counted in [`FAILURES`] (`people/failures.rs`). Absent for none.
+/// A 16-byte tag for each wrong password counted in [`FAILURES`] (`accounts/failures.rs`). Absent if there are none.
 const FAILURE_TAGS: u64 = 31;
 /// When an officer last locked the user, in milliseconds since 1970; 0 for never. Builds up to 02bb76b drop it.
 const LAST_LOCK: u64 = 32;
@@ -63,14 +64,14 @@ const LAST_LOCK: u64 = 32;
 /// Identifies a wrong password that was counted.
 pub type FailureTag = [u8; 16];
 
-/// The number of failures of a user whom an officer locked. No number of wrong passwords reaches it.
+/// The failure count that marks a user as locked by an officer. Wrong passwords can never reach it.
 const BARRED: u32 = u32::MAX;
 
-/// How much a user's own new keys raise the strictness of the record. All passwords that officers may give this user on
-/// other hosts meanwhile raise it by less: each new password and unlocking by 2, and a lock by 1 while it lasts.
+/// How much a key renewal by the user raises the record's strictness. It outweighs any concurrent changes by officers
+/// on other hosts: each password reset or unlock adds 2, and a lock adds 1 while it lasts.
 const RENEWED: u32 = 1 << 10;
 
-/// A user record, opened.
+/// A decrypted user record.
 #[derive(Clone)]
 pub struct User {
     pub header: Header,
@@ -87,13 +88,13 @@ pub struct User {
     pub reset_shares: Shares,
     pub request: Option<Request>,
     pub part: Part,
-    /// Wrong passwords since the last right one.
+    /// The number of wrong passwords since the last correct one.
     pub failures: u32,
     pub failure_tags: Vec<FailureTag>,
     /// The time of the last lock by an officer that this version knows of. `None` if an older build wrote it.
     pub last_lock: Option<u64>,
     pub credential: u64,
-    /// Somebody else gave the password, or may know the keys under it.
+    /// Whether the password is temporary: someone else set it, or may know the keys that it protects.
     pub given: bool,
 }
 
@@ -105,12 +106,12 @@ fn officer_term() -> Term {
     (ROLE, Vec::new())
 }
 
-/// Finds users for whom a reset is requested.
+/// Returns the index term of users with a pending reset request.
 pub fn request_term() -> Term {
     (REQUEST, Vec::new())
 }
 
-/// Finds users with unlinked keys: keys that no present key opens.
+/// Returns the index term of users with unlinked keys, which their current keys cannot decrypt.
 pub fn astray_term() -> Term {
     (ASTRAY, Vec::new())
 }
@@ -223,7 +224,8 @@ impl User {
             fields.set(REQUEST, request.encode());
             terms.push(request_term());
         }
-        // With policy `quorum` the keys lie under a reset key of the user's own, so the token's does not matter.
+        // With policy `quorum` the keys are escrowed under a per-user reset key, so the token's reset key is
+        // irrelevant.
         if !self.keys_for_reset.is_empty() && self.reset_shares.is_empty() {
             terms.push(self.reset_which.term());
         }
@@ -243,7 +245,7 @@ impl User {
         change.put(self.header, BodyKey::Seal, &fields.encode(), &terms)
     }
 
-    /// Gives the user a password: encrypts the user keys under the new KEK, and ends a lock.
+    /// Sets the password: encrypts the user keys under the new KEK, and unlocks the user.
     pub fn set_password(&mut self, stretch: Stretch, kek: &Secret, keys: &UserKeys) -> Result<()> {
         self.stretch = stretch;
         self.keys = keys.wrap(kek)?;
@@ -253,8 +255,8 @@ impl User {
         Ok(())
     }
 
-    /// Clears the failures, and raises the record's strictness to the next even number. So this version wins over one
-    /// in which another host counted failures before it received this one. A lock makes the number odd.
+    /// Clears the failures and raises the record's strictness to the next even number (odd means locked). This version
+    /// then wins a conflict against one in which another host counted failures concurrently.
     pub fn unlock(&mut self) {
         self.clear_failures();
         self.header.set_strictness((self.header.strictness() | 1) + 1);
@@ -265,20 +267,20 @@ impl User {
         self.failure_tags.clear();
     }
 
-    /// The user chose a password, which brought keys that nobody else ever had. If two hosts changed the record
-    /// independently, this version stays, whatever password an officer gave in the other one.
+    /// Raises the strictness after the user chose a password and got new keys. This version then wins a conflict
+    /// against any password that an officer set concurrently on another host.
     pub fn renew(&mut self) {
         self.header.set_strictness(self.header.strictness() + RENEWED);
     }
 
-    /// An officer locks the user. This also ends the user's logins, unlike a lock after wrong passwords.
+    /// Applies an officer's lock. Unlike a lockout after wrong passwords, it also ends the user's logins.
     pub fn bar(&mut self) {
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
         self.bar_as_of(now.max(self.last_lock.unwrap_or_default() + 1));
     }
 
-    /// Takes over an officer's lock from a conflicting version of the record, unless this version knew of that lock and so
-    /// has lifted it. Otherwise whoever has the password could undo a lock by changing the password on another host.
+    /// Copies an officer's lock from a conflicting version of the record, unless this version has already seen and
+    /// lifted that lock. Otherwise anyone with the password could undo a lock by changing the password on another host.
     pub fn inherit_lock(&mut self, other: &User) {
         match (self.last_lock, other.last_lock) {
             (Some(known), Some(lock)) if lock > known && other.is_barred() => self.bar_as_of(lock),
@@ -313,8 +315,8 @@ pub(in crate::token) trait ReadUsers: ReadRecords {
         User::decode(record.header, &self.open_body(record, BodyKey::Seal)?)
     }
 
-    /// The user with this name, or with this id in its printed form. Hosts that were cut off from each other may have
-    /// made two users with one name. The name then finds the one with the lower id.
+    /// Finds a user by name, or by id in its printed form. Partitioned hosts may have created two users with the same
+    /// name; the one with the lower id is then returned.
     fn user_named(&self, name: &str) -> Result<Option<User>> {
         for header in self.find(Kind::User, &[Id::NONE], &[name_term(name)])? {
             if let Some(user) = self.user(header.id)?.filter(|user| user.name == name) {
@@ -332,7 +334,7 @@ pub(in crate::token) trait ReadUsers: ReadRecords {
         Ok(officers)
     }
 
-    /// The token's part in every password's key.
+    /// Returns the token's secret pepper, which is mixed into every password-derived key.
     fn pepper(&self) -> Secret {
         self.derived_secret(b"password pepper")
     }

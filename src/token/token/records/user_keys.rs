@@ -1,12 +1,12 @@
-//! The keys that lead from a password to a user's objects, and what officers need for a reset.
+//! The key hierarchy from a password to a user's objects, and key escrow for password resets.
 //!
-//! * The password becomes the key KEK: by Argon2id, then HKDF with the token's pepper.
-//! * The KEK encrypts the user keys: a secret U and an X25519 private key.
-//! * U encrypts the data keys of the user's own objects. For an object that is shared with or given to another user,
-//!   the data key is an HPKE ciphertext to that user's public key.
-//! * With reset policy `keeps`, the keys of a user (not of an officer) also lie under the token's reset key R, and each
-//!   officer has R in an HPKE ciphertext.
-//! * With `quorum`, they lie under a reset key of the user's own, of which officers have shares.
+//! * The key-encryption key (KEK) is derived from the password with Argon2id, then HKDF with the token's pepper.
+//! * The KEK encrypts the user keys: a symmetric wrapping key U and an X25519 private key.
+//! * U wraps the data keys of the user's own objects. For an object shared with or transferred to another user, the
+//!   data key is encrypted with HPKE to that user's public key.
+//! * With reset policy `keeps`, the keys of users (but not of officers) are also escrowed under the token's reset key
+//!   R, which each officer holds as an HPKE ciphertext.
+//! * With `quorum`, they are escrowed under a per-user reset key, of which officers hold shares.
 
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::aes::GcmKey;
@@ -21,19 +21,19 @@ const RESET_SHARE: &[u8] = b"strongroom share of a reset key";
 const SHARED: &[u8] = b"strongroom shared data key";
 const FOR_RESET: &[u8] = b"strongroom user keys for reset";
 const EARLIER: &[u8] = b"strongroom earlier user keys";
-/// Bytes of a data key under U. A longer one is an HPKE ciphertext.
+/// The length of a data key wrapped under U. A longer one is an HPKE ciphertext.
 pub const OWN_DATA_KEY_LENGTH: usize = NONCE + 32 + TAG;
-/// Bytes of user keys under a reset key. Longer ones are an HPKE ciphertext.
+/// The length of user keys wrapped under a reset key. Longer ones are an HPKE ciphertext.
 const UNDER_RESET: usize = NONCE + 64 + TAG;
 
-/// Whether a data key was encrypted by the user who has it. Anybody can encrypt one *for* a user, who then was given the
-/// object, or shares it.
+/// Returns whether a data key was wrapped by the user who holds it. Otherwise someone else may have encrypted it to the
+/// user's public key, when transferring or sharing the object.
 pub fn is_own(wrapped: &[u8]) -> bool {
     wrapped.len() == OWN_DATA_KEY_LENGTH
 }
 
-/// Whether a user's keys for a reset were encrypted with the reset key itself. Anybody can encrypt some for its public
-/// half, so those prove nothing of the user.
+/// Returns whether escrowed keys were wrapped with the reset key itself. Anyone can encrypt to its public key, so that
+/// form does not authenticate the keys.
 pub fn is_under_reset_key(wrapped: &[u8]) -> bool {
     wrapped.len() == UNDER_RESET
 }
@@ -47,7 +47,7 @@ pub fn wrap(key: &Secret, purpose: &[u8], plain: &[u8]) -> Result<Vec<u8>> {
     Ok(wrapped)
 }
 
-/// Decrypts what [`wrap`] made; `EncryptedDataInvalid` when it does not open.
+/// Decrypts the output of [`wrap`]. Fails with `EncryptedDataInvalid` if authentication fails.
 pub fn unwrap(key: &Secret, purpose: &[u8], wrapped: &[u8]) -> Result<Secret> {
     let (nonce, sealed) = wrapped.split_at_checked(NONCE).ok_or(Error::EncryptedDataInvalid)?;
     let length = sealed.len().checked_sub(TAG).ok_or(Error::EncryptedDataInvalid)?;
@@ -56,7 +56,7 @@ pub fn unwrap(key: &Secret, purpose: &[u8], wrapped: &[u8]) -> Result<Secret> {
     Ok(plain)
 }
 
-/// The purpose that an encrypted data key is bound to.
+/// Returns the associated data of a wrapped data key.
 fn data_key_purpose(object: Id, holder: Id) -> Vec<u8> {
     [&b"data key"[..], &object.0, &holder.0].concat()
 }
@@ -66,8 +66,8 @@ pub fn give_data_key(public: &[u8; 32], object: Id, holder: Id, data_key: &Secre
     hpke::seal(public, SHARED, &data_key_purpose(object, holder), data_key)
 }
 
-/// Encrypts a share of a user's reset key for an officer: for its holder, or for the one who asked for a reset. It is
-/// bound to `purpose`.
+/// Encrypts a share of a user's reset key for an officer, either the shareholder or the requester of a reset. `purpose`
+/// is the associated data.
 pub fn give_reset_share(officer: &[u8; 32], purpose: &[u8], share: &Secret) -> Result<Vec<u8>> {
     hpke::seal(officer, RESET_SHARE, purpose, share)
 }
@@ -77,12 +77,13 @@ fn reset_pair(reset: &Secret) -> (Secret, [u8; 32]) {
     hpke::key_pair_of(&derive::hkdf_sha256(b"", reset, b"strongroom reset key pair", 32))
 }
 
-/// The public half of a reset key. Users do not have the reset key, so they encrypt their keys for this half.
+/// Returns the public key of a reset key. Users do not have the reset key, so they escrow their keys to this public
+/// key.
 pub fn reset_public(reset: &Secret) -> [u8; 32] {
     reset_pair(reset).1
 }
 
-/// How a password was stretched.
+/// The Argon2id salt and cost parameters of a password.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stretch {
     pub salt: [u8; 16],
@@ -97,7 +98,7 @@ impl Stretch {
         Ok(Stretch { salt, memory_kib: cost.memory_kib, passes: cost.passes })
     }
 
-    /// The user's KEK. Slow by design. `pepper` is a secret of the token.
+    /// Derives the user's KEK from the password. Slow by design. `pepper` is a secret of the token.
     pub fn kek(&self, password: &[u8], pepper: &Secret) -> Result<Secret> {
         let stretched = argon2id::derive(password, &self.salt, self.memory_kib, self.passes)?;
         Ok(derive::hkdf_sha256(pepper, &stretched, b"strongroom user key encryption", 32))
@@ -109,7 +110,7 @@ impl Stretch {
 pub struct UserKeys {
     /// U: encrypts the data keys of the user's own objects.
     pub own: Secret,
-    /// X25519: opens what others encrypt for this user.
+    /// The X25519 private key, which decrypts what others encrypt for this user.
     pub private: Secret,
     pub public: [u8; 32],
 }
@@ -125,18 +126,18 @@ impl UserKeys {
         wrap(kek, b"user keys", &self.both())
     }
 
-    /// Opens what `wrap` made. The private half says which public half belongs to it: whoever can write the file may have
-    /// put a key of theirs beside it.
+    /// Decrypts the output of `wrap`. The public key is recomputed from the private key, because anyone who can write
+    /// the file could have replaced the stored one.
     pub fn unwrap(kek: &Secret, wrapped: &[u8]) -> Result<UserKeys> {
         Self::from_both(&unwrap(kek, b"user keys", wrapped)?)
     }
 
-    /// Whether `unwrap` would open this. Which public half belongs to it is not computed, which takes longest.
+    /// Returns whether `unwrap` would succeed, skipping its slowest step: computing the public key.
     pub fn opens(kek: &Secret, wrapped: &[u8]) -> bool {
         unwrap(kek, b"user keys", wrapped).is_ok()
     }
 
-    /// As `unwrap`, for the same bytes that gave this public half before.
+    /// Like `unwrap`, for a ciphertext whose public key was computed earlier.
     pub fn unwrap_again(kek: &Secret, wrapped: &[u8], public: [u8; 32]) -> Result<UserKeys> {
         Self::with_public(&unwrap(kek, b"user keys", wrapped)?, |_| Ok(public))
     }
@@ -149,14 +150,14 @@ impl UserKeys {
         Self::with_public(both, hpke::public_of)
     }
 
-    /// Both secrets, and the public half that `public` finds for the private one.
+    /// Builds the keys from both secrets, using `public` to obtain the public key.
     fn with_public(both: &Secret, public: impl Fn(&Secret) -> Result<[u8; 32]>) -> Result<UserKeys> {
         let (own, private) = both.split_at_checked(32).ok_or(Error::EncryptedDataInvalid)?;
         let private = Secret::from(private);
         Ok(UserKeys { own: own.into(), public: public(&private)?, private })
     }
 
-    /// These keys, if they have this public half.
+    /// Returns these keys if their public key matches, and fails with `EncryptedDataInvalid` otherwise.
     pub fn with(self, public: &[u8; 32]) -> Result<UserKeys> {
         if self.public == *public { Ok(self) } else { Err(Error::EncryptedDataInvalid) }
     }
@@ -166,7 +167,7 @@ impl UserKeys {
         wrap(&self.own, &data_key_purpose(object, holder), data_key)
     }
 
-    /// Opens the data key of an object that this user encrypted, or that another user gave.
+    /// Unwraps an object's data key, whether this user wrapped it or another user encrypted it for them.
     pub fn open_data_key(&self, object: Id, holder: Id, wrapped: &[u8]) -> Result<Secret> {
         let purpose = data_key_purpose(object, holder);
         if is_own(wrapped) {
@@ -181,12 +182,12 @@ impl UserKeys {
         wrap(reset, b"user keys for reset", &self.both())
     }
 
-    /// Encrypts both secrets for the reset key, with only its public half.
+    /// Escrows both secrets using only the reset key's public key.
     pub fn give_for_reset(&self, reset: &[u8; 32]) -> Result<Vec<u8>> {
         hpke::seal(reset, FOR_RESET, &self.public, &self.both())
     }
 
-    /// Opens what `wrap_for_reset` or `give_for_reset` made.
+    /// Decrypts the output of `wrap_for_reset` or `encrypt_for_reset`.
     pub fn unwrap_for_reset(reset: &Secret, wrapped: &[u8], public: [u8; 32]) -> Result<UserKeys> {
         let both = if is_under_reset_key(wrapped) {
             unwrap(reset, b"user keys for reset", wrapped)

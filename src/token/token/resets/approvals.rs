@@ -1,11 +1,11 @@
-//! Reset policy `quorum`: a user's keys can be opened when enough officers approve, one after the other, each in a
-//! process of their own.
+//! Reset policy `quorum`: a user's keys can be recovered once enough officers approve. They approve one at a time, each
+//! in a separate process.
 //!
-//! Each user has a reset key of their own. It is cut into shares when the user is made and at each later password, one
-//! for each shareholder at that moment (`shareholders.rs`). The shares lie in the user's record as HPKE ciphertexts. An
-//! officer who asks for a reset leaves a request there. An officer who approves opens their own share and encrypts it
-//! for the one who asked, bound to the request. So an approval gives away nothing of other users, and fewer shares than
-//! needed reveal nothing.
+//! Each user has a separate reset key. When the user is created, and at each password change, it is split into one
+//! Shamir share per current shareholder (`shareholders.rs`). The shares are stored in the user record as HPKE
+//! ciphertexts, as is a pending reset request. To approve, an officer decrypts their share and re-encrypts it for the
+//! requester, bound to the request. An approval therefore reveals nothing about other users, and fewer shares than the
+//! threshold reveal nothing at all.
 
 use crate::audit::{Event, Note};
 use crate::store::{Change, Kind, ReadRecords};
@@ -29,28 +29,28 @@ use strongroom_model::token::Role;
 #[derive(Clone, Debug)]
 pub struct PendingReset {
     pub user: String,
-    /// The request is for an officer who wants to hold shares.
+    /// Whether this is a request to make an officer a shareholder, rather than to reset a password.
     pub shareholder: bool,
     pub officer: String,
-    /// Officers who approved, including the one who asked.
+    /// The officers who have approved, including the requester.
     pub approved: Vec<String>,
     pub needed: u32,
-    /// When the request becomes void, in seconds since 1970.
+    /// The expiry time, in Unix seconds.
     pub expires: u64,
 }
 
-/// The purpose that an officer's own share is bound to.
+/// Returns the associated data of an officer's stored share.
 fn share_purpose(user: Id, officer: Id) -> Vec<u8> {
     [&b"share"[..], &user.0, &officer.0].concat()
 }
 
-/// The error that says why nothing is done for this user or officer.
+/// Returns an `ActionProhibited` error that names the user or officer, and the reason.
 pub(in crate::token) fn refused(name: &str, why: &str) -> Error {
     Error::ActionProhibited.because(format_args!("{name}: {why}"))
 }
 
-/// Gives a user a new reset key, and each shareholder a share of it. `ActionProhibited` when there are too few
-/// shareholders.
+/// Generates a new reset key for a user, and encrypts a share of it for each shareholder. Fails with `ActionProhibited`
+/// if there are too few shareholders.
 pub fn deal(change: &mut Change<'_>, user: &mut User, keys: &UserKeys, threshold: u32) -> Result<()> {
     let officers = change.shareholders()?;
     if officers.len() < threshold as usize {
@@ -73,7 +73,7 @@ pub fn deal(change: &mut Change<'_>, user: &mut User, keys: &UserKeys, threshold
     Ok(())
 }
 
-/// Opens a share that was encrypted for an officer, perhaps before the officer got new keys.
+/// Decrypts a share with the officer's current or earlier keys.
 fn open_share(officer: &Login, purpose: &[u8], sealed: &[u8]) -> Option<Secret> {
     let open = |keys: &UserKeys| keys.take_reset_share(purpose, sealed).ok();
     open(&officer.keys).or_else(|| officer.earlier().iter().find_map(open))
@@ -85,8 +85,8 @@ fn own_share(officer: &Login, user: &User) -> Option<Secret> {
     open_share(officer, &share_purpose(user.header.id, officer.user), sealed)
 }
 
-/// Opens a user's keys with the approved shares and the officer's own, only for the officer who asked.
-/// `ActionProhibited` when there are too few shares.
+/// Recovers a user's keys from the approved shares and the requesting officer's own. Fails with `ActionProhibited` for
+/// any other officer, or if there are too few shares.
 pub fn collect(officer: &Login, user: &User, threshold: u32) -> Result<UserKeys> {
     let refused = |why: &str| refused(&format!("reset of {}", user.name), why);
     let request = user.request.as_ref().ok_or_else(|| refused("nobody asked for it"))?;
@@ -109,8 +109,8 @@ pub fn collect(officer: &Login, user: &User, threshold: u32) -> Result<UserKeys>
 }
 
 impl Token {
-    /// Asks the other officers to approve a reset of a user's password, or that an officer may hold shares. An older
-    /// request for the same user or officer becomes void. `ActionProhibited` when the policy is not `quorum`.
+    /// Requests approval to reset a user's password, or to make an officer a shareholder. Replaces any earlier request
+    /// for that account. Fails with `ActionProhibited` unless the policy is `quorum`.
     pub fn request_reset(&self, access: Access<'_>, name: &str) -> Result<()> {
         let officer = Self::officer(access, Operation::ManageUsers)?;
         let mut nonce = [0; 16];
@@ -125,8 +125,8 @@ impl Token {
         })
     }
 
-    /// Approves a request: gives this officer's share to the one who asked, or agrees that an officer may hold shares.
-    /// `ActionProhibited` when there is no request, when it is this officer's own, or when this officer has no share.
+    /// Approves a request, by encrypting this officer's share for the requester or by agreeing to a new shareholder.
+    /// Fails with `ActionProhibited` if there is no request, if this officer made it, or if this officer has no share.
     pub fn approve_reset(&self, access: Access<'_>, name: &str) -> Result<()> {
         let officer = Self::officer(access, Operation::ManageUsers)?;
         self.change_request(officer, name, Event::ResetApproved, |change, user, threshold| {
@@ -177,7 +177,7 @@ impl Token {
         self.write(&store, Durable::AsConfigured, |change| {
             still_good(change, officer)?;
             let mut user = change.user_named(name)?.ok_or_else(|| nobody(name))?;
-            // This entry comes before the entries about what follows from it.
+            // Audit the action first, so that its entry precedes those of its consequences.
             change.audit(Some(officer), Note::of(event).user(user.person()))?;
             work(change, &mut user, threshold)?;
             user.save(change)

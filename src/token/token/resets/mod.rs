@@ -1,5 +1,5 @@
-//! How users keep their keys when officers give them new passwords: by the token's reset key (policy `keeps`), or by
-//! shares that several officers hold (policy `quorum`).
+//! Key escrow, which preserves a user's keys when an officer resets the password: under the token's reset key (policy
+//! `keeps`), or through shares held by several officers (policy `quorum`).
 
 pub mod approvals;
 pub mod reset_key;

@@ -1,11 +1,12 @@
-//! The reset key R of policy `keeps`. Users' keys lie under it, and each officer can open it, so a forgotten password
-//! costs no keys. Officers' own keys lie under no reset key: otherwise a deleted officer could open the next one.
+//! Key escrow under the token's reset key R (policy `keeps`). Users' keys are encrypted under R and every officer can
+//! decrypt R, so a forgotten password loses no keys. Officers' keys are never escrowed: otherwise a deleted officer
+//! could decrypt the next reset key.
 //!
-//! Each deletion of an officer brings a new reset key. Hosts that are cut off from each other may each make one, or
-//! write a user's record meanwhile. So each record says which reset key it belongs to, and officers keep the earlier
-//! ones. When an officer logs in, users' keys under an earlier reset key are moved to the present one
-//! (`cluster/reconciliation.rs`). That repair encrypts nothing for the public half of a reset key, and gives no officer
-//! a reset key: whoever can write the file may have put that half, or that officer, there.
+//! Deleting an officer rotates the reset key. Partitioned hosts may each rotate it, or write a user record
+//! concurrently, so each record identifies its reset key and officers retain the earlier ones. When an officer logs in,
+//! keys escrowed under an earlier reset key are moved to the current one (`cluster/reconciliation.rs`). That repair
+//! never encrypts to a stored reset public key, and never gives an officer a reset key: anyone who can write the file
+//! could have planted that public key or that officer.
 
 use crate::store::{Change, Kind, ReadRecords};
 use crate::token::Login;
@@ -30,7 +31,7 @@ pub struct ResetKey {
 }
 
 impl ResetKey {
-    /// The first reset key of a token.
+    /// Generates a token's first reset key.
     pub fn first() -> Result<ResetKey> {
         Ok(ResetKey { secret: Secret::random(32)?, which: ResetKeyId::default() })
     }
@@ -41,8 +42,8 @@ impl ResetKey {
         Ok(ResetKey { secret, which })
     }
 
-    /// Gives an officer the reset key, encrypted for their public key. An officer's own keys are never under a reset
-    /// key: whoever has that key could keep the officer's keys, and open the next reset key with them.
+    /// Stores the reset key in an officer's record, encrypted to their public key. An officer's own keys are never
+    /// escrowed: a holder of the reset key could copy them, and use them to decrypt the next reset key.
     pub fn give(&self, officer: &mut User, public: &[u8; 32]) -> Result<()> {
         let former =
             std::mem::replace(&mut officer.reset_key, UserKeys::give_reset_key(public, &self.secret)?);
@@ -51,8 +52,8 @@ impl ResetKey {
         Ok(())
     }
 
-    /// Encrypts a user's keys for this reset key. Keys that somebody encrypted for a public half stay such: nothing proves
-    /// that they are the user's.
+    /// Escrows a user's keys under this reset key. Keys that were escrowed to a public key keep that form, because
+    /// nothing proves that they are the user's.
     pub fn keep(&self, user: &mut User, keys: &UserKeys) -> Result<()> {
         let is_proved = user.keys_for_reset.is_empty() || user_keys::is_under_reset_key(&user.keys_for_reset);
         user.keys_for_reset = match is_proved {
@@ -63,8 +64,8 @@ impl ResetKey {
         Ok(())
     }
 
-    /// Opens a user's keys. `ActionProhibited` when they are under another reset key, `DeviceError` when they do not
-    /// open.
+    /// Recovers a user's escrowed keys. Fails with `ActionProhibited` if they are under another reset key, and with
+    /// `DeviceError` if decryption fails.
     pub fn keys_of(&self, user: &User) -> Result<UserKeys> {
         UserKeys::unwrap_for_reset(&self.secret, &user.keys_for_reset, user.public).map_err(|_| {
             if user.reset_which == self.which {
@@ -80,14 +81,14 @@ impl ResetKey {
 }
 
 impl Login {
-    /// Opens a reset key that was encrypted for this officer.
+    /// Decrypts a reset key that was encrypted for this officer.
     fn open_reset_key(&self, record: &User, sealed: &[u8]) -> Option<Secret> {
         let take = |keys: &UserKeys| keys.take_reset_key(sealed).ok();
         // A host that had not received the officer's new keys encrypted it for the old ones.
         take(&self.keys).or_else(|| record.earlier_keys.open(self.user, &self.keys).iter().find_map(take))
     }
 
-    /// The present reset key, from the officer's record.
+    /// Decrypts the current reset key from the officer's record.
     pub(in crate::token) fn take_reset_key(&self, record: &User) -> Option<Secret> {
         self.open_reset_key(record, &record.reset_key)
     }
@@ -109,14 +110,14 @@ impl User {
         user_keys::is_under_reset_key(&self.keys_for_reset) && reset.iter().any(opens)
     }
 
-    /// As [`User::link_by_reset_key`], if a reset key proves the keys for which the others are encrypted. Otherwise the
-    /// user's own login has to.
+    /// Like [`User::link_by_reset_key`], but only if a reset key authenticates the user's current keys. Otherwise
+    /// linking is left to the user's next login.
     pub(in crate::token) fn link_if_proved(&mut self, reset: &[ResetKey]) -> Result<bool> {
         if self.is_proved_by(reset) { self.link_by_reset_key(reset) } else { Ok(false) }
     }
 
-    /// Links the unlinked keys that one of these reset keys opens. Answers whether there were any. Only for what an
-    /// officer asks for: whoever can write the file may have put other present keys there.
+    /// Links the unlinked keys that one of these reset keys decrypts, and returns whether there were any. Use it only
+    /// on an officer's explicit request: anyone who can write the file could have replaced the user's current keys.
     pub(in crate::token) fn link_by_reset_key(&mut self, reset: &[ResetKey]) -> Result<bool> {
         let open = |one: &UnlinkedKeys| {
             let with =
@@ -139,14 +140,15 @@ impl User {
     }
 }
 
-/// The reset key, from the officer's record. `UserNotLoggedIn` when the officer's keys do not open it.
+/// Decrypts the reset key from the officer's record. Fails with `UserNotLoggedIn` if the officer's keys cannot decrypt
+/// it.
 pub fn reset_key(change: &mut Change<'_>, officer: &Login) -> Result<ResetKey> {
     let user = change.user(officer.user)?.ok_or(Error::UserNotLoggedIn)?;
     let secret = officer.take_reset_key(&user).ok_or(Error::UserNotLoggedIn)?;
     Ok(ResetKey { secret, which: user.reset_which })
 }
 
-/// Encrypts a user's keys for the reset key, with only its public half from the token's own record.
+/// Escrows a user's keys using only the reset key's public key, from the token record.
 pub fn keep_by_public_half(change: &mut Change<'_>, user: &mut User, keys: &UserKeys) -> Result<()> {
     let (_, fields) = change.own_record()?;
     let public = fields.bytes(RESET_PUBLIC).try_into();
@@ -156,14 +158,14 @@ pub fn keep_by_public_half(change: &mut Change<'_>, user: &mut User, keys: &User
     Ok(())
 }
 
-/// Writes the public half of the first reset key into the token's own record.
+/// Stores the public key of the first reset key in the token record.
 pub fn tell(change: &mut Change<'_>, reset: &Secret) -> Result<()> {
     change.set_own_field(RESET_PUBLIC, Some(Value::Bytes(user_keys::reset_public(reset).to_vec())))
 }
 
-/// Prepares the deletion of an officer, so that nothing they may have kept opens what comes later. With policy `keeps`,
-/// the token gets a new reset key, and each user's keys are encrypted under it. With ten thousand users that takes
-/// seconds.
+/// Prepares the deletion of an officer, so that no secret they may have copied protects later data. With policy
+/// `keeps`, this rotates the reset key and escrows every user's keys under the new one, which takes seconds for ten
+/// thousand users.
 pub fn part_with(change: &mut Change<'_>, acting: &Login, leaving: &User, policy: ResetPolicy) -> Result<()> {
     match policy {
         ResetPolicy::Quorum { threshold } => shareholders::leave(change, leaving, threshold),
@@ -205,10 +207,11 @@ fn exchange(change: &mut Change<'_>, mut user: User, (old, new): (&ResetKey, &Re
     user.save(change)
 }
 
-/// Fits in a user's record from a backup or another cluster, where the token may have had another reset key (policy
-/// `keeps`). A user's keys are encrypted under the present reset key. If they do not open, they lie under none: a
-/// former officer may have kept the old reset key. An officer gets the present reset key. `old` is the reset key of the
-/// backup or the other cluster, if it is known. Answers whether the record changed; the caller writes it.
+/// Moves a user record imported from a backup or another cluster to the current reset key (policy `keeps`). `old` is
+/// the source's reset key, if known. Returns whether the record changed; the caller saves it.
+///
+/// An officer receives the current reset key. A user's keys are escrowed under it; if they cannot be decrypted, their
+/// escrow is removed, because a former officer may have kept the old reset key.
 pub fn rejoin(
     change: &mut Change<'_>,
     acting: &Login,

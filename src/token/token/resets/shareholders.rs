@@ -1,11 +1,11 @@
 //! Reset policy `quorum`: which officers hold shares of users' reset keys.
 //!
-//! An officer who could make shareholders alone would be a quorum alone. So an officer who is new, or whose password
-//! another officer set, manages users like every officer but holds no shares. They first choose a password, which
-//! brings keys that nobody else ever had. While there are fewer shareholders than a quorum, they become one at once:
-//! there is nobody to ask, and no user whose keys they could reach. Later, a quorum of the present shareholders must
-//! approve. The number of shareholders never falls below a quorum again: otherwise officers could become shareholders
-//! without approval once more.
+//! An officer who could create shareholders alone could form a quorum alone. So a new officer, or one whose password
+//! another officer set, can manage users but holds no shares. They must first choose a password, which generates keys
+//! that nobody else has had. While there are fewer shareholders than the threshold, they then become one immediately:
+//! no quorum exists to approve it, and no user keys are within reach. After that, a quorum of the current shareholders
+//! must approve. The number of shareholders may never drop below the threshold again, or officers could once more
+//! become shareholders without approval.
 
 use crate::audit::{Event, Note};
 use crate::store::{Change, Kind, ReadRecords};
@@ -26,8 +26,8 @@ impl Change<'_> {
     }
 }
 
-/// Prepares the deletion of an officer, or a password from another officer: their approvals and requests become void.
-/// `ActionProhibited` when too few shareholders would remain.
+/// Cancels an officer's requests and approvals, before the officer is deleted or has their password reset. Fails with
+/// `ActionProhibited` if too few shareholders would remain.
 pub fn leave(change: &mut Change<'_>, officer: &User, threshold: u32) -> Result<()> {
     let holders = change.shareholders()?;
     if officer.part == Part::Holds && holders.len() == threshold as usize {
@@ -56,14 +56,14 @@ pub fn leave(change: &mut Change<'_>, officer: &User, threshold: u32) -> Result<
     Ok(())
 }
 
-/// An officer's part after they chose a password, when another officer had given the last one.
+/// Returns an officer's status after they replace a temporary password.
 pub fn part_of_own_password(change: &mut Change<'_>, threshold: u32) -> Result<Part> {
     let enough = change.shareholders()?.len() >= threshold as usize;
     Ok(if enough { Part::Waits } else { Part::Holds })
 }
 
-/// The request that an officer may hold shares. `ActionProhibited` when they hold shares already, or when another
-/// officer knows their password.
+/// Builds the request to make an officer a shareholder. Fails with `ActionProhibited` if they already are one, or still
+/// have a temporary password.
 pub fn ask(change: &mut Change<'_>, asking: &Login, officer: &User, request: Request) -> Result<Request> {
     match officer.part {
         Part::Holds => Err(refused(&officer.name, "takes part in resets already")),
