@@ -1,27 +1,27 @@
-//! The chain of lines: how each follows from the one before, and the token's signatures in it.
+//! Verification of the audit log's hash chain and signed checkpoints.
 //!
-//! A checkpoint is an entry like others. Its details hold the token's id, its public key (Ed25519, 32 bytes) and a
-//! signature over [`statement`]. This covers everything before the checkpoint, by the hash of the last line. If old
-//! entries were removed, the log begins with a checkpoint, and a later entry records the removal. An export can be
-//! checked with the public key alone, without the token.
+//! A checkpoint is an ordinary entry whose details hold the token id, the token's public key (Ed25519, 32 bytes) and a
+//! signature over [`checkpoint_statement`]. Through the hash of the preceding line, the signature covers all earlier
+//! entries. A pruned log starts with a checkpoint, and a later entry records the pruning. An export can be verified
+//! with only the public key, without the token.
 
 use super::{Entry, Event, Note, Tip, from_hex, hash, hex};
 use std::io::BufRead;
 use strongroom_base::error::Result;
 use strongroom_crypto::ed25519::{PrivateKey, PublicKey};
 
-/// The most faults that are reported one by one.
+/// Maximum number of problems reported.
 const TOLD: usize = 100;
-/// The longest line, in bytes. A file with longer ones is no export.
+/// Maximum line length in bytes. A file with longer lines is not a valid export.
 const LONGEST_LINE: u64 = 1 << 20;
 
-/// The text that a checkpoint signs: the token's log up to `tip` is this one. It has four lines, each ended by a
-/// newline: the purpose, the token's id, the number of the last line, its hash in hex.
+/// Returns the text that a checkpoint signs to attest the log up to `tip`. It has four newline-terminated lines: the
+/// purpose, the token id, the last sequence number, and the last line's hash in hex.
 pub fn statement(token: &str, tip: &Tip) -> String {
     format!("strongroom audit checkpoint 1\n{token}\n{}\n{}\n", tip.sequence, hex(&tip.hash))
 }
 
-/// The note of a checkpoint over everything up to `tip`.
+/// Creates a signed checkpoint that covers the log up to `tip`.
 pub fn checkpoint(seed: &[u8], token: &str, tip: &Tip) -> Result<Note> {
     let (key, mut signature) = (PrivateKey::new(seed)?, [0; 64]);
     key.sign(statement(token, tip).as_bytes(), &mut signature)?;
@@ -29,44 +29,44 @@ pub fn checkpoint(seed: &[u8], token: &str, tip: &Tip) -> Result<Note> {
     Ok(note.detail("signature", hex(&signature)))
 }
 
-/// The result of checking a chain of lines.
+/// The result of verifying an audit log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Findings {
     pub entries: u64,
-    /// The number of the first line.
+    /// The sequence number of the first entry.
     pub first: u64,
-    /// The last line.
+    /// The sequence number and hash of the last entry.
     pub tip: Tip,
-    /// How many of the token's signatures are valid.
+    /// Number of checkpoints with a valid signature.
     pub checkpoints: u64,
-    /// The last line that a valid signature covers; 0 if there is none.
+    /// The last sequence number covered by a valid signature; 0 if none is.
     pub signed: u64,
-    /// One sentence for each fault, up to a hundred. Empty when all is well.
+    /// One message per problem, up to a hundred. Empty if the log is intact.
     pub faults: Vec<String>,
 }
 
-/// Takes lines in order and checks each against the one before.
+/// Verifies audit lines in order, each against its predecessor.
 pub struct Chain {
     key: Option<[u8; 32]>,
     /// The token that checkpoints must name, once it is known.
     token: Option<String>,
-    /// The lines are a whole log, which begins at 1 or where old entries were removed.
+    /// Whether the input is a complete log, which starts at 1 or where it was pruned.
     whole: bool,
-    /// The last entry that was removed, according to the entries that record removals; 0 if none was.
+    /// The last pruned sequence number according to the log's pruning entries; 0 if none.
     pruned: u64,
-    /// The line before could not be read, so its hash is unknown.
+    /// Whether the previous line was unreadable, so that its hash is unknown.
     blind: bool,
     found: Findings,
 }
 
 impl Chain {
-    /// Checks a whole log. `key`: the public key that signs, if it is known.
+    /// Creates a verifier for a complete log. `key` is the public signing key, if known.
     pub fn whole(token: String, key: Option<[u8; 32]>) -> Chain {
         let found = Findings { first: 1, ..Findings::default() };
         Chain { key, token: Some(token), whole: true, pruned: 0, blind: false, found }
     }
 
-    /// Checks lines that may begin anywhere in a log.
+    /// Creates a verifier for an excerpt that may start anywhere in a log.
     pub fn part(key: [u8; 32]) -> Chain {
         let found = Findings::default();
         Chain { key: Some(key), token: None, whole: false, pruned: 0, blind: false, found }
@@ -78,12 +78,12 @@ impl Chain {
         }
     }
 
-    /// The number that the next line should have; `None` if any will do.
+    /// Returns the expected next sequence number, or `None` if any is acceptable.
     fn next(&self) -> Option<u64> {
         (self.found.first > 0).then_some(self.found.tip.sequence + 1)
     }
 
-    /// Checks the next line. Returns its entry, or `None` if it is no entry.
+    /// Verifies the next line and returns its entry, or `None` if it cannot be parsed.
     pub fn take(&mut self, line: &[u8]) -> Option<Entry> {
         let blind = std::mem::take(&mut self.blind);
         let Some(entry) = Entry::parse(line) else {
@@ -96,7 +96,7 @@ impl Chain {
         };
         match self.next() {
             None => self.found.first = entry.sequence,
-            // Only [`Chain::finish`] knows whether the log may begin here.
+            // Whether the log may start here is decided in [`ChainVerifier::finish`].
             Some(1) if self.whole && entry.event == Event::Checkpoint.name() => {
                 self.found.first = entry.sequence;
             }
@@ -184,7 +184,7 @@ pub fn check_export(mut export: impl BufRead, key: [u8; 32]) -> std::io::Result<
         line.clear();
         std::io::Read::take(&mut export, LONGEST_LINE).read_until(b'\n', &mut line)? > 0
     } {
-        // What programs add to a text on its way changes no entry: a byte-order mark, Windows' line ends, empty lines.
+        // Tolerate what text tools add in transit: a byte-order mark, CRLF line endings and empty lines.
         let entry = line.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&line).trim_ascii();
         if !entry.is_empty() {
             chain.take(entry);

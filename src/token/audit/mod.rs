@@ -1,14 +1,14 @@
-//! The audit log as data: the list of events, an entry as a line of JSON, and the hash of a line.
+//! The audit log's data model: event types, entries as JSON lines, and the hash chain.
 //!
-//! A line is one JSON object. Its hash is SHA-256 of its bytes without the newline. Each line contains the hash of
-//! the line before it, so `sha256sum` alone can follow the chain. Lines contain names of users and ids of objects,
-//! but no labels and no secrets.
+//! Each line is one JSON object. Its hash is the SHA-256 of its bytes without the newline. Each line contains the
+//! previous line's hash, so the chain can be checked with `sha256sum` alone. Lines contain user names and object ids,
+//! but no labels or secrets.
 //!
-//! Nothing here reads or writes a file: `token` records entries and `store` keeps them. `chain` checks lines and
-//! signs checkpoints, and `syslog` sends copies to the system's logger.
+//! This module does no file I/O: `token` records entries and `store` persists them. `chain` verifies lines and signs
+//! checkpoints, and `syslog` forwards copies to the system logger.
 //!
-//! To add an event: a row in `events!`, and `change.audit(access.login, Note::of(Event::…))` in the transaction
-//! that does it.
+//! To add an event, add a row to `events!` and call `change.audit(access.login, Note::of(Event::…))` in the transaction
+//! that performs the action.
 
 pub mod chain;
 pub mod syslog;
@@ -28,20 +28,20 @@ use strongroom_crypto::Hash;
 
 macro_rules! events {
     ($($(#[doc = $says:literal])* $event:ident = $name:literal,)*) => {
-        /// The events. Their comments are the help of `strongroom audit list`. In brackets: the event's name in AWS
-        /// CloudHSM's audit log, if it has one there.
+        /// The audit event types. Their doc comments are the help text of `strongroom audit list`. Names in parentheses
+        /// are the equivalent events in AWS CloudHSM's audit log.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum Event { $($(#[doc = $says])* $event,)* }
 
         impl Event {
             pub const ALL: &[Event] = &[$(Event::$event,)*];
 
-            /// The name in lines of the log and in commands.
+            /// The event's name in log lines and commands.
             pub const fn name(self) -> &'static str {
                 match self { $(Event::$event => $name,)* }
             }
 
-            /// What happened, in words for people.
+            /// A human-readable description of the event.
             pub fn meaning(self) -> &'static str {
                 match self { $(Event::$event => concat!($($says),*).trim_start(),)* }
             }
@@ -50,55 +50,55 @@ macro_rules! events {
 }
 
 events! {
-    /// C_InitToken (CN_INIT_TOKEN). If there was a token before, the entry has its id and the end of its log, which
-    /// is deleted with it.
+    /// C_InitToken (CN_INIT_TOKEN). If it replaced a token, the entry has that token's id and the end of its audit log,
+    /// which is deleted with it.
     TokenInitialized = "token-initialized",
-    /// This host got a new identity (AU): the file was restored or cloned.
+    /// This host got a new identity (AU), because the token file was restored or cloned.
     ApplianceMade = "appliance-made",
-    /// A login (CN_LOGIN): a user's first in a process, and at a service the first from each client or account in an hour.
-    /// `via` is `ticket` or `kept-login` if it was restored without the PIN.
+    /// A login (CN_LOGIN). Recorded for a user's first login in a process and, at a service, for the first from each
+    /// client or account per hour. `via` is `ticket` or `kept-login` if it was resumed without the PIN.
     Login = "login",
-    /// A wrong name or password, or a login that is not allowed (CN_LOGIN). `counted` is false if it did not count towards a
-    /// lock. Of many equal refusals only some get an entry, and `more` counts the others.
+    /// A wrong name or password, or a login that is not allowed (CN_LOGIN). `counted` is false if it did not count
+    /// towards lockout. Repeated identical failures are aggregated, and `more` counts those without an entry.
     LoginFailed = "login-failed",
-    /// A user was locked, after too many wrong passwords or by an officer. With `only=caller`, only this client or account is
-    /// shut out.
+    /// A user was locked out, after too many wrong passwords or by an officer. With `only=caller`, the lockout applies
+    /// only to this client or account.
     Locked = "locked",
-    /// The end of a login (CN_LOGOUT, CN_APP_FINALIZE, CN_CLOSE_SESSION). With `logins=all`, `serve logout` ended all logins of
-    /// the user.
+    /// A logout (CN_LOGOUT, CN_APP_FINALIZE, CN_CLOSE_SESSION). With `logins=all`, `serve logout` ended all of the
+    /// user's logins.
     Logout = "logout",
-    /// Further logins and logouts of a user in one process, counted.
+    /// The count of a user's further logins and logouts in one process.
     LoginsRepeated = "logins-repeated",
-    /// A new user or officer (CN_CREATE_USER, CN_CREATE_CO).
+    /// A user or officer was created (CN_CREATE_USER, CN_CREATE_CO).
     UserCreated = "user-created",
     /// A user or officer was deleted (CN_DELETE_USER), and `objects` were destroyed with them.
     UserDeleted = "user-deleted",
-    /// A user got another name.
+    /// A user was renamed.
     UserRenamed = "user-renamed",
     /// A user changed their own password (CN_CHANGE_PSWD). With `keys=renewed` they got new keys.
     PasswordChanged = "password-changed",
-    /// Data keys that another host had encrypted for a user's earlier keys were encrypted for the present ones.
+    /// Data keys that another host had encrypted for a user's previous keys were re-encrypted for the current ones.
     KeysGathered = "keys-gathered",
-    /// A user's public key was not that of their private one: somebody with the seal key had put another in its place. It
-    /// was put right, and nothing was encrypted for the false one.
+    /// A user's public key did not match their private key: somebody with the seal key had replaced it. It was
+    /// repaired, and nothing was encrypted for the forged key.
     KeysAltered = "keys-altered",
-    /// An officer gave a user a new password (CN_CHANGE_PSWD). `objects` are those that this destroyed, if any.
+    /// An officer reset a user's password (CN_CHANGE_PSWD). `objects` lists any objects that the reset destroyed.
     PasswordReset = "password-reset",
-    /// An officer ended a user's lock. The password stays.
+    /// An officer unlocked a user, without changing the password.
     Unlocked = "unlocked",
-    /// An officer asked the others to approve a new password for a user (reset policy `quorum`).
+    /// An officer requested approval for a password reset (reset policy `quorum`).
     ResetRequested = "reset-requested",
-    /// Another officer approved such a request.
+    /// Another officer approved a password reset request.
     ResetApproved = "reset-approved",
-    /// Such a request was withdrawn.
+    /// A password reset request was withdrawn.
     ResetCanceled = "reset-canceled",
-    /// Enough officers approved a new one, who takes part in such resets from now on (reset policy `quorum`).
+    /// A quorum of officers approved a new officer, who can now take part in password resets (reset policy `quorum`).
     ShareholderAdded = "shareholder-added",
-    /// A further key or passphrase can open the token's file.
+    /// A key or passphrase that can open the token file was added.
     SealAdded = "seal-added",
-    /// A key or passphrase can no longer open the token's file.
+    /// A key or passphrase was removed, and can no longer open the token file.
     SealRemoved = "seal-removed",
-    /// The key or passphrase that the configuration names was replaced by a new one.
+    /// The configured seal key or passphrase was replaced by a new one.
     SealRotated = "seal-rotated",
     /// C_CreateObject, or an import (CN_CREATE_OBJECT).
     Create = "create",
@@ -114,13 +114,13 @@ events! {
     Copy = "copy",
     /// C_SetAttributeValue (CN_MODIFY_OBJECT).
     Modify = "modify",
-    /// A new version replaced a key.
+    /// A key was replaced by a new version.
     Rotate = "rotate",
     /// A key was suspended: nobody can use it until it is resumed.
     Suspend = "suspend",
-    /// A suspended key can be used again.
+    /// A suspended key was made usable again.
     Resume = "resume",
-    /// The days on which a key may be used were changed (CKA_START_DATE, CKA_END_DATE).
+    /// A key's validity period was changed (CKA_START_DATE, CKA_END_DATE).
     Validity = "validity",
     /// A key was shared with another user (CN_SHARE_OBJECT).
     Share = "share",
@@ -128,63 +128,64 @@ events! {
     Unshare = "unshare",
     /// An object got a new owner.
     Transfer = "transfer",
-    /// C_WrapKey: a key left the token (CN_WRAP_KEY, CN_NIST_AES_WRAP).
+    /// C_WrapKey: a key was exported from the token (CN_WRAP_KEY, CN_NIST_AES_WRAP).
     Wrap = "wrap",
     /// C_DestroyObject (CN_TOMBSTONE_OBJECT).
     Destroy = "destroy",
-    /// A cryptographic operation with a key that asks for it (CKA_STRONGROOM_AUDIT_USE). For a signature the entry has
-    /// `data_sha256`, and `digest` if the caller hashed the message. For AWS KMS it has `kms_request`
-    /// and `kms_principal`, as CloudTrail has.
+    /// A cryptographic operation with a key whose use is audited (CKA_STRONGROOM_AUDIT_USE). For a signature the entry
+    /// has `data_sha256`, and `digest` if the caller hashed the message. For AWS KMS it has `kms_request` and
+    /// `kms_principal`, as in CloudTrail.
     Use = "use",
     /// The token became the first member of a cluster.
     ClusterFounded = "cluster-founded",
-    /// This host joined a cluster, and got its token from there.
+    /// This host joined a cluster, and received the token from it.
     ClusterJoined = "cluster-joined",
-    /// An officer let a host join, which gives it the root secret.
+    /// An officer allowed a host to join the cluster, which gives it the root secret.
     MemberApproved = "member-approved",
-    /// An officer let a host copy everything into a cluster of its own, which gives it the root secret.
+    /// An officer allowed a host to clone the token into a separate cluster, which gives it the root secret.
     CloneApproved = "clone-approved",
-    /// A copy of another cluster became the first member of its own cluster.
+    /// A clone of another cluster became the first member of a new cluster.
     ClusterCloned = "cluster-cloned",
     /// A key or a user was sent to a clone of this cluster.
     ReplicatedOut = "replicated-out",
-    /// A key or a user came from a clone of this cluster.
+    /// A key or a user was received from a clone of this cluster.
     ReplicatedIn = "replicated-in",
-    /// An officer removed a host from the cluster. What it sends is refused from then on.
+    /// An officer removed a host from the cluster. Its changes are rejected from then on.
     MemberRemoved = "member-removed",
-    /// An officer began a new epoch of the cluster.
+    /// An officer started a new epoch, which rotates the cluster's keys.
     EpochRotated = "epoch-rotated",
     /// This host received the secret of a new epoch.
     EpochBegun = "epoch-begun",
-    /// Everything is encrypted under the new epoch's keys, and the secrets of earlier epochs are deleted.
+    /// All records were re-encrypted under the new epoch's keys, and the secrets of earlier epochs were deleted.
     EpochEnded = "epoch-ended",
-    /// An officer invited a machine to become a client. The entry has the users whom it may log in as.
+    /// An officer invited a machine to enrol as a client. The entry lists the users that it may log in as.
     ClientInvited = "client-invited",
-    /// The machine took the invitation. The entry has the SHA-256 of its certificate.
+    /// An invited machine enrolled as a client. The entry has the SHA-256 of its certificate.
     ClientEnrolled = "client-enrolled",
-    /// An officer took a client away, or its invitation.
+    /// An officer revoked a client or its invitation.
     ClientRevoked = "client-revoked",
-    /// A change made here gave way to one that another member made at the same time.
+    /// A local change lost a conflict with another member's concurrent change, and was discarded.
     Overruled = "overruled",
-    /// A backup was made. The entry has its file, its recipients, and the end of the log inside.
+    /// A backup was created. The entry has its file, its recipients, and the end of the audit log in the backup.
     Backup = "backup",
-    /// Everything, a user or an object was restored from a backup. The entry has the end of the log inside.
+    /// The whole token, a user or an object was restored from a backup. The entry has the end of the audit log in the
+    /// backup.
     Restore = "restore",
-    /// A schedule for backups was set or ended. The entry has its interval, folder and recipients.
+    /// A backup schedule was set or removed. The entry has its interval, directory and recipients.
     BackupSchedule = "backup-schedule",
-    /// The token got another label. The entry has both.
+    /// The token's label was changed. The entry has the old and the new label.
     TokenRenamed = "token-renamed",
     /// Old backups were removed.
     BackupPruned = "backup-pruned",
-    /// Old entries, which an export contains, were removed. The entry has the number of the last one.
+    /// Old audit entries were removed after being exported. The entry has the last removed sequence number.
     AuditPruned = "audit-pruned",
-    /// `[slot.allow]` or `approved_only` changed since the last login. The entry has the rules that are loosened now.
+    /// `[slot.allow]` or `approved_only` changed since the last login. The entry lists the rules that are now relaxed.
     RulesChanged = "rules-changed",
-    /// The token signed everything before this entry.
+    /// The token signed all entries before this one.
     Checkpoint = "checkpoint",
 }
 
-/// A user, officer or host, as a line names them.
+/// A user, officer or host as identified in an audit entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Person {
     pub name: String,
@@ -196,42 +197,42 @@ pub struct Person {
     pub role: String,
 }
 
-/// The process that caused an entry. For the client of a service, that is the client.
+/// The process that caused an entry. In a service, this is the calling client.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Process {
     pub pid: u32,
-    /// The program's file name. A program may give itself another one. For another machine: its address.
+    /// The program's file name, which a program can change. For a remote client, its address.
     pub program: String,
-    /// The number of the system's account that it runs as. Absent in entries of earlier versions.
+    /// The process's uid. Absent in entries written by earlier versions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub account: Option<u32>,
-    /// The name of the client, if the process is on another machine.
+    /// The client name, if the process is on another machine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub client: Option<String>,
 }
 
-/// One entry of the log, in the order of its line.
+/// One audit log entry. The fields are in the order of its JSON line.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
-    /// From 1, without gaps.
+    /// Starts at 1 and has no gaps.
     pub sequence: u64,
     /// RFC 3339, UTC, microseconds.
     pub time: String,
-    /// An [`Event::name`], perhaps from a newer version.
+    /// An [`Event::name`], possibly one from a newer version.
     pub event: String,
-    /// Who caused it; `None` if nobody was logged in.
+    /// The user who caused the event; `None` if nobody was logged in.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub actor: Option<Person>,
-    /// The user whom it affects.
+    /// The affected user.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<Person>,
-    /// Ids (CKA_UNIQUE_ID) of the objects that it affects.
+    /// The ids (CKA_UNIQUE_ID) of the affected objects.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub objects: Vec<String>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub details: BTreeMap<String, String>,
     pub process: Process,
-    /// The hash of the line before, in hex; zeros in the first line.
+    /// The hex hash of the previous line; all zeros in the first line.
     pub previous: String,
 }
 
@@ -243,11 +244,11 @@ pub struct Note {
     user: Option<Person>,
     objects: Vec<String>,
     details: BTreeMap<String, String>,
-    /// Set if a caller without a PIN can repeat the event at will: notes with the same subject share a rate limit.
+    /// Set if an unauthenticated caller can repeat the event at will. Events with the same subject share a rate limit.
     pub(crate) limit_subject: Option<String>,
 }
 
-/// The most characters that are kept of a text from outside.
+/// Untrusted text is truncated to this many characters.
 const LONGEST: usize = 64;
 
 fn bounded(text: &str) -> String {
@@ -269,19 +270,19 @@ impl Note {
         }
     }
 
-    /// Who caused it.
+    /// Sets the user who caused the event.
     pub fn by(mut self, actor: Option<Person>) -> Note {
         self.actor = actor;
         self
     }
 
-    /// The user whom it affects.
+    /// Sets the affected user.
     pub fn user(mut self, user: Person) -> Note {
         self.user = Some(Person { name: bounded(&user.name), ..user });
         self
     }
 
-    /// An object that it affects. May be called again.
+    /// Adds an affected object. May be called repeatedly.
     pub fn object(mut self, id: impl Display) -> Note {
         self.objects.push(id.to_string());
         self
@@ -293,24 +294,24 @@ impl Note {
     }
 }
 
-/// A time in the format of the log's lines.
+/// Formats a timestamp for an audit line.
 pub fn time(at: SystemTime) -> String {
     humantime::format_rfc3339_micros(writable(at)).to_string()
 }
 
 thread_local! {
-    /// The client whose call this thread of a service answers. Without a destructor: other libraries may still call
-    /// this one while a thread ends.
+    /// The client whose request this service thread is handling. Has no destructor, because other libraries may still
+    /// call into this one during thread exit.
     static CLIENT: RefCell<ManuallyDrop<Option<Process>>> = const { RefCell::new(ManuallyDrop::new(None)) };
     /// What [`with_details`] adds to entries. Without a destructor for the same reason.
     static DETAILS: RefCell<ManuallyDrop<Details>> = const { RefCell::new(ManuallyDrop::new(Vec::new())) };
 }
 
-/// Details of an entry: their names and values.
+/// Name and value pairs for an audit entry's details.
 pub type Details = Vec<(&'static str, String)>;
 
-/// Runs `work`, and adds these details to the entries that this thread causes meanwhile. Nothing is copied unless there is
-/// such an entry.
+/// Runs `f`, adding `details` to every audit entry that this thread writes meanwhile. Nothing is copied unless an entry
+/// is written.
 pub fn with_details<T>(details: &mut Details, work: impl FnOnce() -> T) -> T {
     let swap = |details: &mut Details| DETAILS.with_borrow_mut(|place| std::mem::swap(&mut **place, details));
     swap(details);
@@ -320,17 +321,17 @@ pub fn with_details<T>(details: &mut Details, work: impl FnOnce() -> T) -> T {
 }
 
 impl Process {
-    /// The process that caused what this thread does: the running one, or a service's client.
+    /// Returns the process on whose behalf this thread acts: a service's client, or else the current process.
     pub fn this() -> Process {
         Process::client().unwrap_or_else(Process::running)
     }
 
-    /// The client of a service whose request this thread executes.
+    /// Returns the client whose request this service thread is handling.
     pub fn client() -> Option<Process> {
         CLIENT.try_with(|client| Option::clone(&client.borrow())).ok().flatten()
     }
 
-    /// Runs `work`, and records what it does as this client's doing.
+    /// Runs `f`, attributing its audit entries to `client`.
     pub fn answered<T>(client: Process, work: impl FnOnce() -> T) -> T {
         CLIENT.with_borrow_mut(|place| **place = Some(client));
         let done = work();
@@ -338,7 +339,8 @@ impl Process {
         done
     }
 
-    /// A client's process and account, as the kernel knows them. Number 0 is a process in another container.
+    /// Describes a local client from the PID and uid reported by the kernel. PID 0 means a process in another
+    /// container.
     pub fn of(pid: u32, account: u32) -> Process {
         let program = match pid {
             0 => "a program elsewhere".to_owned(),
@@ -368,7 +370,7 @@ impl Display for Process {
 }
 
 impl Entry {
-    /// The entry that follows the end `after` of a log.
+    /// Creates the entry that follows `after`, the current end of the log.
     pub fn new(mut note: Note, after: Tip, now: SystemTime) -> Entry {
         DETAILS.with_borrow(|details| {
             note.details.extend(details.iter().map(|(name, value)| ((*name).to_owned(), value.clone())));
@@ -386,20 +388,20 @@ impl Entry {
         }
     }
 
-    /// The entry's line, without a newline. It is escaped before it is hashed, so exports and the system's logger can pass
-    /// it on byte for byte.
+    /// Serialises the entry as a line without a newline. Escaping happens before hashing, so exports and syslog can
+    /// pass it on byte for byte.
     pub fn line(&self) -> Result<Vec<u8>> {
         let json = serde_json::to_string(self)
             .map_err(|e| Error::GeneralError.because(format_args!("audit entry: {e}")))?;
         Ok(escape_json(&json).as_bytes().to_vec())
     }
 
-    /// `None` if the line is no entry.
+    /// Parses an audit line. Returns `None` if it is not a valid entry.
     pub fn parse(line: &[u8]) -> Option<Entry> {
         serde_json::from_slice(line).ok()
     }
 
-    /// Who caused the entry, and who is affected by it.
+    /// Returns the actor and the affected user, if present.
     pub fn people(&self) -> impl Iterator<Item = &Person> {
         [&self.actor, &self.user].into_iter().flatten()
     }
@@ -413,7 +415,7 @@ pub struct Tip {
 }
 
 impl Tip {
-    /// The end of the log after this line is added.
+    /// Returns the new end of the log after appending `line`.
     pub fn and(self, line: &[u8]) -> Tip {
         Tip { sequence: self.sequence + 1, hash: hash(line) }
     }

@@ -1,16 +1,16 @@
-//! Sends lines of the log to the system's logger, as glibc's `syslog` does: a datagram with priority, program and
-//! process. They are copies: a line that does not get through is still in the token's log.
+//! Forwards audit lines to syslog in glibc's format: one datagram with priority, program name and PID. Delivery is best
+//! effort, since every line is also in the token's audit log.
 
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
 use std::time::Duration;
 
-/// How long a full socket may delay the caller.
+/// How long a full socket may block the caller.
 const PATIENCE: Duration = Duration::from_millis(20);
 /// Facility authpriv, severity notice.
 const PRIORITY: u8 = 10 << 3 | 5;
 
-/// Sends lines in order. Stops at the first one that does not get through, and reports it in the library's log.
+/// Sends lines in order. Stops at the first failure, and logs a warning.
 pub fn send(socket: &Path, lines: &[Vec<u8>]) {
     let sent = (|| {
         let own = UnixDatagram::unbound()?;

@@ -1,8 +1,8 @@
-//! Applications that share the tokens of one process, as the clients of a service do. Each is an application in
-//! PKCS#11's sense: its sessions, login, session objects and handles are invisible to the others.
+//! Multiple PKCS#11 applications in one process, sharing its tokens. The service runs one for each client. An
+//! application's sessions, login, session objects and handles are invisible to the others.
 //!
-//! The program that loads the library is no such application: `library.rs` has its one [`Library`]. A process has
-//! either that or these.
+//! A program that loads the library uses the single global [`Library`] in `library.rs` instead. A process uses one or
+//! the other, never both.
 
 use super::library::Library;
 use super::slot::Slot;
@@ -13,25 +13,26 @@ use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::{Mutex, Rank};
 use strongroom_model::config::SlotConfig;
 
-/// The tokens that applications share.
+/// Owns the tokens that applications share, and creates applications.
 pub struct Host {
     tokens: Vec<Token>,
-    /// The libraries of all applications. None is ever freed, because its sessions point to it.
+    /// The libraries of all applications. They are never freed, because sessions point to them.
     all: Mutex<Vec<&'static Library>>,
-    /// Those whose application ended.
+    /// Libraries whose application has ended, available for reuse.
     free: Mutex<Vec<&'static Library>>,
 }
 
-/// One application. It ends when this is dropped.
+/// One PKCS#11 application. Dropping it ends the application.
 pub struct Application<'a> {
     host: &'a Host,
     library: &'static Library,
-    /// The slots that it may not reach. The library's next application has them again.
+    /// Slots that this application may not access. They are put back when the library is reused.
     hidden: Vec<&'static Slot>,
 }
 
 impl Host {
-    /// `CryptokiAlreadyInitialized` if this process uses the library itself: all calls would be its own.
+    /// Returns `CryptokiAlreadyInitialized` if this process has initialised the global library, which would then
+    /// receive all calls.
     pub fn new(slots: Vec<SlotConfig>) -> Result<Host> {
         if Library::any().is_open() {
             return Err(Error::CryptokiAlreadyInitialized);
@@ -43,7 +44,7 @@ impl Host {
         Ok(Host { tokens, all: none(), free: none() })
     }
 
-    /// Ends the logins of applications for which `ends` answers true. Answers how many.
+    /// Ends the logins that match the predicate in all applications, and returns their count.
     pub fn end_logins(&self, ends: &dyn Fn(&Login) -> bool) -> usize {
         let all = self.all.lock().clone();
         all.into_iter().map(|library| library.end_logins(ends)).sum()
@@ -51,7 +52,7 @@ impl Host {
 
     /// Ends the logins of a user in all programs and on all hosts. Returns how many there were at this service.
     pub fn log_out(&self, name: &str) -> Result<usize> {
-        // First, because a login that has ended cannot be kept any more.
+        // Do this first, because an ended login can no longer be made resumable.
         let ended = self.end_logins(&|login| login.name == name);
         for token in &self.tokens {
             let Ok(Some(user)) = token.user(name) else { continue };
@@ -70,9 +71,9 @@ impl Host {
         &self.tokens
     }
 
-    /// A new application, not initialised yet.
+    /// Creates an application, not yet initialised.
     pub fn application(&self) -> Result<Application<'_>> {
-        /// Far from the numbers that forks give ([`Library::era`]).
+        /// Starts far above any fork count, so that [`Library::era`] values do not collide.
         static ERAS: AtomicU64 = AtomicU64::new(1 << 32);
         let free = self.free.lock().pop();
         let library = match free {
@@ -98,22 +99,22 @@ impl Application<'_> {
         self.library
     }
 
-    /// Runs `work` as a call of this application.
+    /// Runs `f` in the context of this application.
     pub fn run<T>(&self, work: impl FnOnce() -> T) -> T {
         self.library.run(work)
     }
 
-    /// From now on, this application has one slot only.
+    /// Restricts this application to one slot.
     pub fn confine_to(&mut self, id: u64) {
         self.hidden.extend(self.library.slots.write().extract_if(.., |slot| slot.id != id));
     }
 
-    /// From now on, this application may log in as these people only. Nobody in the list: as anybody.
+    /// Restricts this application to logging in as these users. An empty list allows any user.
     pub fn admit_only(&self, people: &[String]) {
         self.library.slots.read().iter().for_each(|slot| slot.token.admit_only(people));
     }
 
-    /// The client could also write the tokens' files itself.
+    /// Marks the client as one that also has direct write access to the token files.
     pub fn is_of_the_house(&self) {
         self.library.slots.read().iter().for_each(|slot| slot.token.is_of_the_house());
     }

@@ -1,4 +1,4 @@
-//! Keys and data derived from keys (PKCS#11 3.2 §5.18.5).
+//! C_DeriveKey: derivation of keys and data objects (PKCS#11 3.2 §5.18.5).
 
 use super::keys::{NewKey, made_of, note};
 use super::library::Library;
@@ -16,7 +16,7 @@ use strongroom_model::object::template::{Draft, Origin, merge};
 use strongroom_model::object::{Object, Template, Value};
 use strongroom_model::token::Handle;
 
-/// The templates of all keys that a call makes, in the order of the derived bytes.
+/// Returns the templates of all keys that a call derives, in the order of the derived bytes.
 fn templates(params: &mut Params, base: &Key, template: Template) -> Result<Vec<Template>> {
     let inherited = [CKA_SENSITIVE, CKA_EXTRACTABLE];
     Ok(match params {
@@ -24,7 +24,7 @@ fn templates(params: &mut Params, base: &Key, template: Template) -> Result<Vec<
             let all = std::iter::once(template).chain(kdf.more.drain(..));
             all.map(|one| completed(one, base, &inherited)).collect()
         }
-        // The mechanism decides the type, length and uses of a master secret (§6.40.4).
+        // The mechanism determines a master secret's type, length and permitted uses (§6.40.4).
         Params::TlsSecret(TlsSecret { master: true, .. }) => vec![merge(
             template,
             &vec![
@@ -33,8 +33,8 @@ fn templates(params: &mut Params, base: &Key, template: Template) -> Result<Vec<
                 (CKA_ALLOWED_MECHANISMS, Value::Mechanisms(tls12::MASTER_USES.to_vec())),
             ],
         )?],
-        // The MAC keys of client and server, and the two keys of the template, are as hidden as the master secret
-        // (§6.40.6).
+        // The client and server MAC keys, and the two keys from the template, inherit the master secret's sensitivity
+        // and extractability (§6.40.6).
         Params::TlsKeys(keys) => {
             let hidden = completed(Vec::new(), base, &inherited);
             let of_length = |length: usize| (CKA_VALUE_LEN, Value::Ulong(length as u64));
@@ -55,12 +55,12 @@ fn templates(params: &mut Params, base: &Key, template: Template) -> Result<Vec<
 /// The result of a derivation.
 pub struct Derived {
     pub handles: Vec<Handle>,
-    /// Derived bytes that are no secret: a version, or initialisation vectors.
+    /// Non-secret output: a protocol version, or initialisation vectors.
     pub told: Vec<u8>,
 }
 
-/// Makes the public key of a private key. Anyone who can see the private key may ask for it, whatever the key's
-/// uses and dates.
+/// Derives the public key of a private key. Anyone who can see the private key may do this, regardless of its usage
+/// flags and validity dates.
 fn public_half(
     session: &Session,
     login: &Option<Arc<Login>>,
@@ -69,8 +69,7 @@ fn public_half(
     template: Template,
 ) -> Result<Derived> {
     let half = mechanism.public_half.ok_or(Error::MechanismInvalid)?;
-    // Usage 0 also because the public half of an old key is approved even if the key is too weak to protect anything
-    // new.
+    // Usage 0 also means that extracting the public key is approved even if the key is too weak to protect new data.
     let base = session.key_for_use(login, base, &KeyUse::new(mechanism, 0, &Params::None))?;
     if base.class() != CKO_PRIVATE_KEY {
         return Err(Error::KeyTypeInconsistent);
@@ -95,8 +94,8 @@ fn public_half(
 }
 
 impl Library {
-    /// Returns the new key or data object first, then the keys of the templates in the parameter. If one of these
-    /// templates is at fault, `offending` is its index.
+    /// C_DeriveKey. Returns the new key or data object first, then the keys for any templates in the mechanism
+    /// parameter. If one of those templates is invalid, `offending` is set to its index.
     pub fn derive_key(
         &self,
         session: u64,
@@ -117,8 +116,8 @@ impl Library {
             (CKA_VALUE_LEN, Value::Ulong(length)) => Some(*length),
             _ => None,
         });
-        // Whoever can read the derived key has the original, too. Only the original's owner may derive such a key, as only
-        // they may use C_CopyObject.
+        // Anyone who can read such a derived key also knows the base key. So only the base key's owner may derive it,
+        // as with C_CopyObject.
         let copies = copies(mechanism, &params, long);
         let look_up = |params: &Params, handle| {
             let key = session.key_for_use(&login, handle, &KeyUse::new(mechanism, CKA_DERIVE, params))?;
@@ -181,7 +180,7 @@ impl Library {
     }
 }
 
-/// Makes an object from a draft and the bytes that were derived for it.
+/// Completes a new object with its derived bytes.
 fn made(draft: Draft, bytes: &[u8]) -> Result<Object> {
     match draft.attributes().key_type() {
         Some(_) => made_of(draft, bytes.into()),

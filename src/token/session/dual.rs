@@ -1,17 +1,17 @@
-//! Two operations of one session on the same bytes (PKCS#11 3.2 §5.17): a cipher and, beside it, a digest or a
-//! signature of the plaintext.
+//! Dual-function operations (PKCS#11 3.2 §5.17): a cipher combined with a digest or signature over the plaintext.
 //!
-//! The cipher goes first. The other operation gets only the plaintext that the cipher has processed, so a length
-//! query, a buffer that is too small and a cipher that fails leave it as it was. If the other operation fails after
-//! that, both end, because the cipher has already advanced. Some decryptions hold plaintext back (padding, or a tag
-//! to verify): C_DecryptFinal returns it, and the caller passes it on to the other operation, as the standard says.
+//! The cipher runs first, and the other operation receives only the plaintext that the cipher has processed. A length
+//! query, a too-small buffer or a cipher error therefore leaves the other operation unchanged. If the other operation
+//! then fails, both end, because the cipher has already advanced. Some decryptions hold back plaintext (for padding, or
+//! a tag to verify): C_DecryptFinal returns it, and the caller passes it to the other operation, as the standard
+//! specifies.
 
 use super::Purpose;
 use super::library::Library;
 use super::running::{Operations, Output};
 use strongroom_base::error::{Error, Result};
 
-/// Gives the other operation its part of the plaintext.
+/// Feeds plaintext to the digest, signature or verification.
 fn absorb(operations: &mut Operations, beside: Purpose, plain: &[u8]) -> Result<()> {
     let done = operations.step(beside, false, |operation| {
         operation.in_parts = true;
@@ -25,10 +25,10 @@ fn absorb(operations: &mut Operations, beside: Purpose, plain: &[u8]) -> Result<
 }
 
 impl Library {
-    /// `cipher` is [`Purpose::Encrypt`] or [`Purpose::Decrypt`]. `beside` is [`Purpose::Digest`] or
-    /// [`Purpose::Sign`] for C_DigestEncryptUpdate and C_SignEncryptUpdate, and [`Purpose::Digest`] or
-    /// [`Purpose::Verify`] for C_DecryptDigestUpdate and C_DecryptVerifyUpdate. `OperationNotInitialized` unless
-    /// both run.
+    /// Runs a dual-function update. `cipher` is [`Purpose::Encrypt`] or [`Purpose::Decrypt`]. `companion` is
+    /// [`Purpose::Digest`] or [`Purpose::Sign`] for C_DigestEncryptUpdate and C_SignEncryptUpdate, and
+    /// [`Purpose::Digest`] or [`Purpose::Verify`] for C_DecryptDigestUpdate and C_DecryptVerifyUpdate. Returns
+    /// `OperationNotInitialized` unless both are active.
     pub fn update_both(
         &self,
         session: u64,
@@ -37,7 +37,7 @@ impl Library {
         input: &[u8],
         output: &mut Output<'_>,
     ) -> Result<()> {
-        // Both keys are asked for before the first step.
+        // Revalidate both keys before either operation advances.
         drop(self.state_for(session, cipher)?);
         let mut state = self.state_for(session, beside).inspect_err(|_| {
             let _ = self.stop(session, cipher);

@@ -1,5 +1,5 @@
-//! Fork: the child inherits sessions, login and handles. It does not inherit locks that other threads held,
-//! connections to the token's file and to etcd, or background threads.
+//! Fork handlers. The child inherits sessions, login state and handles, but not locks held by other threads,
+//! connections to the token file or etcd, or background threads.
 
 use super::library::Library;
 use super::slot::{SessionCounts, Slot};
@@ -16,7 +16,7 @@ use strongroom_base::lock::ForkGuard;
 use strongroom_crypto::{argon2id, guarded};
 use strongroom_model::Id;
 
-/// Every structural lock, held by the forking thread during the fork. Dropped in this order.
+/// Guards for every lock on shared state, held by the forking thread across the fork. Dropped in this order.
 struct Held {
     _memory: guarded::ForkGuard,
     _passwords: argon2id::ForkGuard,
@@ -33,12 +33,12 @@ struct Held {
 }
 
 thread_local! {
-    // Without a destructor: other libraries may still call this one while a thread ends.
+    // Has no destructor, because other libraries may still call into this one during thread exit.
     static HELD: RefCell<ManuallyDrop<Option<Held>>> = const { RefCell::new(ManuallyDrop::new(None)) };
 }
 
 impl Library {
-    /// Waits until no call is changing shared state, and closes the files.
+    /// Waits until no call is modifying shared state, and closes the token files.
     pub fn before_fork() {
         let library = Library::any();
         let slots = library.slots.write_for_fork();
@@ -53,7 +53,7 @@ impl Library {
         let (copies, locks) = (one_copy::fork_guard(), process_lock::fork_guard());
         let (client, passwords) = (strongroom_client::pkcs11::fork::guard(), argon2id::fork_guard());
         let held = Held {
-            // Nothing allocates from here on.
+            // No allocations from here on.
             _memory: guarded::fork_guard(),
             _passwords: passwords,
             _claims: copies,

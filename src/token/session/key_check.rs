@@ -1,12 +1,11 @@
-//! The key of an operation: looked up when the operation begins, and again while it runs. Meanwhile the key's owner may have
-//! suspended or deleted it, ended its sharing, or put a new version in its place; its dates may be over, and its user
-//! deleted.
+//! Revalidation of an operation's key while the operation is active. Since the operation began, the key may have been
+//! suspended, deleted, unshared or rotated, it may have expired, or its user may have been deleted.
 //!
-//! Every step of an operation gets the session's state from [`Library::state_for`]. A key that was looked up too long ago
-//! is then looked up again with the login of now, as at the beginning. If it may not be used any more, the operation ends.
-//! If the token does not answer, for example because its files were moved away, the operation continues.
+//! Every step gets the session state from [`Library::state_for`]. If the last lookup is too old, the key is looked up
+//! again with the current login. If it may no longer be used, the operation ends. If the token is unavailable, for
+//! example because its files were moved, the operation continues.
 //!
-//! Digests ask for nothing, not even after C_DigestKey: it takes only keys whose value the caller may read.
+//! Digests are never revalidated, even after C_DigestKey, which accepts only keys whose value the caller may read.
 
 use super::Purpose;
 use super::library::Library;
@@ -20,13 +19,13 @@ use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::MutexGuard;
 use strongroom_model::mechanism::{Key, Params};
 
-/// For how long an entry in the audit log covers the steps that follow. Entries for each part would fill the log.
+/// How long one audit entry covers subsequent steps. An entry for every part would flood the log.
 const ENTRY_COVERS: Duration = Duration::from_secs(1);
 
-/// When a token that did not answer is asked again. Each attempt opens its file anew and logs why that fails.
+/// How long to wait before retrying an unavailable token. Each attempt reopens its file and logs the failure.
 const NEXT_QUESTION: Duration = Duration::from_millis(50);
 
-/// The CKA_ flag a purpose needs, and whether the key must be a private or secret one.
+/// Returns the CKA_ usage flag that a purpose requires, and whether it needs a private or secret key.
 pub(super) fn needs(purpose: Purpose) -> (u64, bool) {
     match purpose {
         Purpose::Encrypt | Purpose::MessageEncrypt => (CKA_ENCRYPT, false),
@@ -39,13 +38,13 @@ pub(super) fn needs(purpose: Purpose) -> (u64, bool) {
     }
 }
 
-/// What an operation does with its key.
+/// Describes how an operation uses its key, for the policy check.
 pub(super) fn key_use<'a>(origin: &Origin, params: &'a Params) -> KeyUse<'a> {
     KeyUse::new(origin.mechanism, needs(origin.purpose).0, params)
 }
 
-/// Looks up the key of an operation with the slot's login, passes it to `then`, and sets the origin's generation to the
-/// token's at that moment.
+/// Looks up an operation's key with the slot's login and passes it to `then`. Stores the token's current generation in
+/// `origin`.
 pub(super) fn look_up<T>(
     session: &Session,
     origin: &mut Origin,
@@ -58,7 +57,7 @@ pub(super) fn look_up<T>(
     then(&token.key_for_use(session.access(&login), origin.key, &key_use(origin, params))?)
 }
 
-/// Whether an error says that the token could not be asked, and nothing about the key.
+/// Returns whether an error means that the token is unavailable, rather than that the key is unusable.
 fn is_silence(error: Error) -> bool {
     matches!(
         error,
@@ -76,9 +75,9 @@ fn is_within(time: Duration, since: Option<Instant>) -> bool {
     since.is_some_and(|since| since.elapsed() < time)
 }
 
-/// What the token answers about the key of an operation.
+/// The result of revalidating an operation's key.
 enum Answer {
-    /// It may be used.
+    /// The key may still be used.
     Yes {
         key: Arc<Key>,
         recorded: bool,
@@ -86,10 +85,10 @@ enum Answer {
     Silence,
 }
 
-/// Asks for the key. If the key wants that, its use is recorded, unless the last entry still covers it.
+/// Revalidates the key. If its use is audited, records an entry unless the last one still covers this step.
 fn ask(session: &Session, origin: &mut Origin, last_entry: Option<Instant>, covered: bool) -> Result<Answer> {
     let key = match look_up(session, origin, &Params::None, |key| Ok(Arc::clone(key.unrecorded()))) {
-        // Without an entry, a key whose use is recorded is not used.
+        // An audited key must not be used if its audit entry cannot be written.
         Err(error) if is_silence(error) && (covered || last_entry.is_none()) => return Ok(Answer::Silence),
         found => found?,
     };
@@ -115,8 +114,9 @@ impl Operation {
 }
 
 impl Library {
-    /// A session's state for the next step of an operation. If its key may not be used any more, the operation ends:
-    /// `KeyHandleInvalid`, `KeyFunctionNotPermitted`. If none runs, the step says so.
+    /// Locks a session's state for the next step of an operation. If the key may no longer be used, ends the operation
+    /// and returns `KeyHandleInvalid` or `KeyFunctionNotPermitted`. If no operation is active, the step itself reports
+    /// that.
     pub(super) fn state_for(&self, session: u64, purpose: Purpose) -> Result<MutexGuard<'_, State>> {
         let state = self.state(session)?;
         let token = &state.session()?.slot.token;
@@ -127,7 +127,7 @@ impl Library {
         }
     }
 
-    /// The state after a question for the operation's key.
+    /// Revalidates the operation's key, and returns the relocked session state.
     #[cold]
     fn renewed(mut state: MutexGuard<'_, State>, purpose: Purpose) -> Result<MutexGuard<'_, State>> {
         let session = state.session()?;
@@ -138,7 +138,7 @@ impl Library {
         let (mut origin, last_entry) = (operation.origin, operation.recorded);
         let covered =
             operation.records_at_end || !operation.uses_key() || is_within(ENTRY_COVERS, last_entry);
-        // The login is locked before a session (`lock.rs`).
+        // Lock order: the login before the session (`lock.rs`).
         drop(state);
         let answer = ask(&session, &mut origin, last_entry, covered);
         let mut state = session.state()?;

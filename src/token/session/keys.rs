@@ -1,5 +1,5 @@
-//! Keys that are generated, unwrapped, encapsulated and decapsulated (PKCS#11 3.2 §5.18). `wrap` has the keys that
-//! leave the token, `derive` those made from other keys.
+//! Key generation, unwrapping, encapsulation and decapsulation (PKCS#11 3.2 §5.18). Wrapping is in `wrap`, and
+//! derivation in `derive`.
 
 use super::library::Library;
 use super::running::Output;
@@ -17,20 +17,20 @@ use strongroom_model::object::template::{Asker, Draft, Origin};
 use strongroom_model::object::{Object, Template, Value};
 use strongroom_model::token::Handle;
 
-/// A key to make from another one: how, and with which attributes.
+/// The mechanism, parameters and template for creating a key from another key.
 pub struct NewKey {
     pub mechanism: &'static Mechanism,
     pub params: Params,
     pub template: Template,
 }
 
-/// The key type that a generating mechanism makes; `None` if there are several and the template says which.
+/// Returns the key type that a generation mechanism produces, or `None` if the template chooses among several.
 fn made_type(mechanism: &Mechanism) -> Option<u64> {
     if let [only] = mechanism.keys { Some(*only) } else { None }
 }
 
-/// The origin of a generated key. A key made from a password counts as derived: whoever has the password has the
-/// key.
+/// Returns the origin of a generated key. A password-based key counts as derived, because anyone who knows the password
+/// can recompute it.
 fn generated(params: &Params) -> Origin {
     match params {
         Params::Pbkdf2 { .. } => Origin::Derived { always_sensitive: false, never_extractable: false },
@@ -38,7 +38,7 @@ fn generated(params: &Params) -> Origin {
     }
 }
 
-/// The audit log's note of a new key.
+/// Builds the audit entry for a new key.
 pub(super) fn note(event: Event, mechanism: &Mechanism) -> Note {
     Note::of(event).detail("mechanism", mechanism.name)
 }
@@ -47,7 +47,8 @@ fn made_by(mechanism: &Mechanism) -> (u64, Value) {
     (CKA_KEY_GEN_MECHANISM, Value::Ulong(mechanism.id))
 }
 
-/// Turns an error about a key into one about the wrapping key, which callers must tell from the wrapped key.
+/// Maps a key error to its wrapping-key variant, so that callers can distinguish the wrapping key from the key being
+/// wrapped.
 pub(super) fn of_wrapping(error: Error) -> Error {
     match error {
         Error::KeyHandleInvalid => Error::WrappingKeyHandleInvalid,
@@ -66,7 +67,7 @@ fn of_unwrapping(error: Error) -> Error {
     }
 }
 
-/// Turns an error about a ciphertext into one about a wrapped key.
+/// Maps a ciphertext error to its wrapped-key variant.
 fn of_wrapped(error: Error) -> Error {
     match error {
         Error::EncryptedDataInvalid | Error::DataInvalid | Error::AttributeValueInvalid => {
@@ -77,8 +78,8 @@ fn of_wrapped(error: Error) -> Error {
     }
 }
 
-/// Unwraps a key into an object. Any fault inside the wrapped key gives the same error, whichever step finds it:
-/// more detail would be an oracle.
+/// Unwraps a key into an object. Every defect in the wrapped key yields the same error, whichever step detects it, to
+/// avoid an oracle.
 fn opened(
     draft: Draft,
     mechanism: &Mechanism,
@@ -106,8 +107,8 @@ fn opened(
     }
 }
 
-/// The template of a private key whose public half may wrap keys. Unless the template asks for it, such a private
-/// key does not decrypt data, derive or sign (CKM_RSA_X_509 signs by decrypting).
+/// Applies safe defaults to a private key's template. If the public key can wrap, the private key cannot decrypt,
+/// derive or sign unless the template says so (CKM_RSA_X_509 signs by decrypting).
 fn beside(public: &Template, mut private: Template) -> Template {
     let wraps = public.contains(&(CKA_WRAP, Value::Bool(true)));
     for usage in [CKA_DECRYPT, CKA_DERIVE, CKA_SIGN, CKA_SIGN_RECOVER] {
@@ -118,26 +119,26 @@ fn beside(public: &Template, mut private: Template) -> Template {
     private
 }
 
-/// The draft, if the asker may make such an object.
+/// Passes on the object builder if the caller may create such an object.
 pub(super) fn drafted(access: Access<'_>, draft: Result<Draft>) -> Result<Draft> {
     let draft = draft?;
     policy::may_make(access, draft.attributes())?;
     Ok(draft)
 }
 
-/// The checked template of a key that an encapsulation or decapsulation gives.
+/// Validates the template for the shared secret of an encapsulation or decapsulation.
 fn shared(template: Template, asker: Asker) -> Result<Draft> {
     Draft::new(Origin::Unwrapped, Some(CKO_SECRET_KEY), None, secret_unless_said(template), asker)
 }
 
-/// Completes the draft of a secret key with its whole value.
+/// Completes a secret key, using all of `secret` as its value.
 pub(super) fn made_of(draft: Draft, secret: Secret) -> Result<Object> {
     let key_type = draft.attributes().key_type().ok_or(Error::TemplateIncomplete)?;
     draft.complete(import::secret(key_type, secret)?)
 }
 
-/// As [`made_of`], with the first CKA_VALUE_LEN bytes of a longer secret. ML-KEM's secret has 32 bytes, and both
-/// sides cut it alike.
+/// Like [`complete_secret_key`], truncating the secret to CKA_VALUE_LEN bytes. ML-KEM's secret has 32 bytes, and both
+/// sides truncate it the same way.
 fn made_of_start(draft: Draft, mut secret: Secret) -> Result<Object> {
     let asked = draft.attributes().number(CKA_VALUE_LEN).and_then(|length| usize::try_from(length).ok());
     secret.truncate(asked.unwrap_or(secret.len()).min(secret.len()));
@@ -233,8 +234,8 @@ impl Library {
         session.insert_one(&login, object, &note)
     }
 
-    /// Makes a secret key that is shared with whoever has the private key: `output` receives the ciphertext to send
-    /// them. `None` after a length query, which makes no key.
+    /// C_EncapsulateKey: creates a shared secret key, and writes the ciphertext for the private key's owner to
+    /// `output`. Returns `None` for a length query, which creates no key.
     pub fn encapsulate_key(
         &self,
         session: u64,
@@ -248,8 +249,7 @@ impl Library {
         let encapsulate = mechanism.encapsulate.ok_or(Error::MechanismInvalid)?;
         let wanted = KeyUse::new(mechanism, CKA_ENCAPSULATE, &params);
         let public = session.key_for_use(&login, public, &wanted)?;
-        // A public key encapsulates no keys that contradict its CKA_ENCAPSULATE_TEMPLATE, so it is the wrong key
-        // for this template.
+        // A template that contradicts the public key's CKA_ENCAPSULATE_TEMPLATE is reported as a wrong key.
         let template =
             bound(&public, CKA_ENCAPSULATE_TEMPLATE, template).map_err(|_| Error::KeyHandleInvalid)?;
         let draft = drafted(session.access(&login), shared(template, policy::asker(login.as_ref())))?;
@@ -263,7 +263,7 @@ impl Library {
         Ok(Some(handle))
     }
 
-    /// Makes the secret key that a ciphertext for a private key contains.
+    /// C_DecapsulateKey: recovers the shared secret key from a ciphertext.
     pub fn decapsulate_key(
         &self,
         session: u64,

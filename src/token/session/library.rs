@@ -1,5 +1,5 @@
-//! The library between C_Initialize and C_Finalize. The process has one, which is never freed: a late call on
-//! another thread finds it closed, not freed.
+//! The library's global state between C_Initialize and C_Finalize. It is never freed, so a late call on another thread
+//! finds it closed rather than deallocated.
 
 use super::slot::{SessionCounts, Slot};
 use super::state::State;
@@ -18,21 +18,21 @@ use strongroom_model::token::Info;
 
 pub struct Library {
     open: AtomicBool,
-    /// How many forks there had been when C_Initialize was last called ([`Table::forks`]).
+    /// The fork count ([`Table::forks`]) at the last C_Initialize.
     initialized_in: AtomicU64,
-    /// Empty after C_Finalize. The exception is a forked child that finalises its parent's library: it keeps new
-    /// slots with the same configuration, for its own C_Initialize.
+    /// Empty after C_Finalize, except in a forked child that finalises its parent's library: it keeps fresh slots with
+    /// the same configuration, for its own C_Initialize.
     pub(super) slots: RwLock<Vec<&'static Slot>>,
     pub(super) sessions: Table<State>,
-    /// The slots whose tokens are at services. Calls about them never come here.
+    /// Slots whose tokens are served remotely. Calls for them never reach this module.
     remote: RwLock<Vec<RemoteSlot>>,
-    /// Some slot's token gets a thread with its first session, or has it.
+    /// Whether any slot uses a background replication thread, which starts with the slot's first session.
     threads: AtomicBool,
-    /// How often C_Finalize was called. C_WaitForSlotEvent returns when this rises, even if the library is open
-    /// again by the time the thread wakes.
+    /// Number of C_Finalize calls. C_WaitForSlotEvent returns when this increases, even if the library has been
+    /// reinitialised by the time the thread wakes.
     finalized: AtomicU64,
-    /// Wakes C_WaitForSlotEvent. A lock of the standard library, without a rank: nobody locks anything else while
-    /// holding it, and a thread that waits holds no other lock.
+    /// Used to wake C_WaitForSlotEvent. It needs no lock rank: no other lock is taken while it is held, and a waiting
+    /// thread holds no other lock.
     waiting: std::sync::Mutex<()>,
     wake: std::sync::Condvar,
 }
@@ -40,12 +40,12 @@ pub struct Library {
 static LIBRARY: Library = Library::closed(0);
 
 thread_local! {
-    /// The application whose calls this thread answers (`application.rs`).
+    /// The application whose call this thread is handling (`application.rs`).
     static APPLICATION: Cell<Option<&'static Library>> = const { Cell::new(None) };
 }
 
 impl Library {
-    /// `era`: the first part of [`Library::era`].
+    /// Creates an uninitialised library. `first_id` becomes the first part of [`Library::lifetime_id`].
     pub(super) const fn closed(era: u64) -> Library {
         Library {
             open: AtomicBool::new(false),
@@ -60,12 +60,13 @@ impl Library {
         }
     }
 
-    /// C_Initialize. `config` is the reserved string. `threads`: the program allows threads, so each token in a
-    /// cluster gets one with its first session. Many programs load every module that they find and use none.
+    /// C_Initialize. `config` is the string in `pReserved`. If the application allows `threads`, each clustered token
+    /// gets a replication thread with its first session. It starts no earlier because many programs load every module
+    /// they find and use none.
     ///
-    /// Fails with `CryptokiAlreadyInitialized` if the library is open. A forked child may still call it once, and
-    /// then starts afresh. Unless it names a configuration, it keeps its parent's: servers such as nginx empty the
-    /// environment of their workers, and HAProxy confines its workers to a folder without the file.
+    /// Returns `CryptokiAlreadyInitialized` if the library is open. A forked child may still call it once, and then
+    /// starts afresh. Unless it names a configuration, it keeps its parent's: servers such as nginx clear their
+    /// workers' environment, and HAProxy confines its workers to a directory without the file.
     pub fn initialize(config: Option<&str>, threads: bool) -> Result<()> {
         Self::open(config.is_none(), threads, || {
             let config = Config::load(config)?;
@@ -75,13 +76,14 @@ impl Library {
         })
     }
 
-    /// C_Initialize for the command line. The command reads the configuration and sets up its log itself, and does
-    /// not live long enough to need a thread.
+    /// C_Initialize for the CLI, which loads the configuration and sets up logging itself, and is too short-lived to
+    /// need a thread.
     pub fn initialize_with(config: Config) -> Result<()> {
         Self::open(false, false, || Ok(config))
     }
 
-    /// `inherits`: a forked child keeps its parent's configuration. `threads`: tokens in a cluster get theirs.
+    /// Initialises the library. With `inherits`, a forked child keeps its parent's configuration. With `threads`,
+    /// clustered tokens get replication threads.
     fn open(inherits: bool, threads: bool, config: impl FnOnce() -> Result<Config>) -> Result<()> {
         if strongroom_crypto::IS_FIPS_BUILD && !crypto::in_fips_mode() {
             return Err(Error::DeviceError.because("AWS-LC is not in FIPS mode"));
@@ -91,7 +93,7 @@ impl Library {
         if library.is_open() && !library.is_of_parent() {
             return Err(Error::CryptokiAlreadyInitialized);
         }
-        // It may have slots at services alone.
+        // The library may have only remote slots.
         let has_slots = !slots.is_empty() || !library.remote.read().is_empty();
         let fresh: Vec<_> = if inherits && library.is_of_parent() && has_slots {
             slots.iter().map(|slot| slot.afresh()).collect()
@@ -115,8 +117,8 @@ impl Library {
         Ok(())
     }
 
-    /// C_Finalize: ends the library's threads, wakes C_WaitForSlotEvent, and wipes sessions, keys and the proofs of
-    /// passwords. A forked child keeps its parent's configuration for its own C_Initialize: pkcs11-provider calls
+    /// C_Finalize: stops the library's threads, wakes C_WaitForSlotEvent, and wipes sessions, keys and cached password
+    /// proofs. A forked child keeps its parent's configuration for its own C_Initialize, because pkcs11-provider calls
     /// both in each worker.
     pub fn finalize() -> Result<()> {
         let library = Library::current()?;
@@ -136,8 +138,8 @@ impl Library {
         Ok(())
     }
 
-    /// The initialised library, or `CryptokiNotInitialized`. In a service, that of the application whose call this
-    /// thread answers.
+    /// Returns the initialised library, or `CryptokiNotInitialized`. In a service, returns that of the application
+    /// whose call this thread is handling.
     pub fn current() -> Result<&'static Library> {
         if LIBRARY.is_open() { Ok(&LIBRARY) } else { Library::of_application() }
     }
@@ -148,7 +150,7 @@ impl Library {
         library.filter(|library| library.is_open()).ok_or(Error::CryptokiNotInitialized)
     }
 
-    /// Runs `work` as a call of the application that has this library.
+    /// Runs `f` with this library as the thread's current application.
     pub(super) fn run<T>(&'static self, work: impl FnOnce() -> T) -> T {
         let before = APPLICATION.replace(Some(self));
         let done = work();
@@ -156,12 +158,12 @@ impl Library {
         done
     }
 
-    /// The slots of the configuration whose tokens are at services.
+    /// Returns the configured slots whose tokens are served remotely.
     pub fn remote_slots() -> Vec<RemoteSlot> {
         LIBRARY.remote.read().clone()
     }
 
-    /// Opens and closes the library of an application. Its slots stay.
+    /// Opens or closes an application's library, keeping its slots.
     pub(super) fn set_open(&self, open: bool) {
         self.open.store(open, Ordering::Release);
         if !open {
@@ -178,25 +180,25 @@ impl Library {
         self.initialized_in.load(Ordering::Acquire) != self.sessions.forks()
     }
 
-    /// The library in any state, open or closed: for the fork handlers.
+    /// Returns the global library whether or not it is initialised, for the fork handlers.
     pub(super) fn any() -> &'static Library {
         &LIBRARY
     }
 
-    /// Identifies the time between one C_Initialize and its C_Finalize. Handles keep their meaning only within it.
+    /// Identifies the period between one C_Initialize and its C_Finalize. Handles are valid only within it.
     pub(super) fn era(&self) -> [u64; 2] {
         [self.initialized_in.load(Ordering::Acquire), self.finalized.load(Ordering::Acquire)]
     }
 
-    /// Tells if [`Library::start_thread`] has something to do.
+    /// Returns whether [`Library::start_replication_thread`] has anything to do for this slot.
     pub fn waits_for_thread(&self, slot: u64) -> bool {
         self.threads.load(Ordering::Relaxed)
             && self.slot(slot).is_ok_and(|slot| slot.waits_for_thread.load(Ordering::Relaxed))
     }
 
-    /// Starts the thread that synchronises the token in a slot, after its first session.
+    /// Starts the replication thread for a slot's token, after its first session is opened.
     pub fn start_thread(&self, slot: u64) {
-        // Locked, so that C_Finalize comes first or ends the new thread.
+        // Hold the lock, so that a concurrent C_Finalize either runs first or stops the new thread.
         let slots = self.slots.read();
         for slot in slots.iter().filter(|one| one.id == slot && !self.is_of_parent()) {
             if slot.waits_for_thread.swap(false, Ordering::AcqRel) {
@@ -212,18 +214,18 @@ impl Library {
         found.copied().ok_or(Error::SlotIdInvalid)
     }
 
-    /// The token in a slot, for the command line, which needs more of it than sessions offer.
+    /// Returns a slot's token, for the CLI, which needs more than the session API offers.
     pub fn token(&self, slot: u64) -> Result<&'static Token> {
         Ok(&self.slot(slot)?.token)
     }
 
-    /// The rules against attacks that a slot's configuration loosens. They decide which mechanisms its token
+    /// Returns the key-protection rules that a slot's configuration relaxes. They determine which mechanisms its token
     /// offers.
     pub fn allowed(&self, slot: u64) -> Result<Allowed> {
         Ok(self.slot(slot)?.token.allowed())
     }
 
-    /// Who is logged in on a slot in this process.
+    /// Returns this process's login on a slot, if any.
     pub fn logged_in(&self, slot: u64) -> Result<Option<Arc<Login>>> {
         Ok(self.slot(slot)?.valid_login())
     }
@@ -238,8 +240,8 @@ impl Library {
         Ok((slot.token.info()?, *slot.counts.read()))
     }
 
-    /// Without `block`, `NoEvent` at once. With it, waits until C_Finalize and then returns
-    /// `CryptokiNotInitialized`. Holds no ranked lock while it waits.
+    /// C_WaitForSlotEvent. Returns `NoEvent` immediately unless `block` is set. Otherwise waits for C_Finalize, holding
+    /// no ranked lock, and returns `CryptokiNotInitialized`.
     pub fn wait_for_slot_event(&self, block: bool) -> Result<u64> {
         if !block {
             return Err(Error::NoEvent);

@@ -1,7 +1,7 @@
-//! The log: standard error or a file, with `time level message` on each line. Logging never fails.
+//! The library's diagnostic log: `time level message` lines, written to standard error or a file. Logging never fails.
 //!
-//! There is no lock, because a child that is forked while another thread logs would wait for it for ever. So each
-//! C_Initialize that asks for a log adds a sink. The last one is used, and none is freed.
+//! It is lock-free, because a child forked while another thread held a lock would deadlock. Each C_Initialize that
+//! configures a log appends a sink to a list. The last sink is used, and none is freed.
 
 use super::sink::Sink;
 use std::path::Path;
@@ -41,7 +41,7 @@ fn line(level: log::Level, text: &str) -> String {
     format!("{}.{:03} {level} {}\n", since.as_secs(), since.subsec_millis(), log_message(text))
 }
 
-/// The configured log file, for a service, which writes to standard error by itself.
+/// The configured log file, for the service, which writes to standard error separately.
 pub struct LogFile(Sink, log::LevelFilter);
 
 impl LogFile {
@@ -58,8 +58,8 @@ impl LogFile {
     }
 }
 
-/// Starts the log as configured. If its file cannot be opened, standard error gets the reason and the log. Two threads
-/// must not call this at the same time.
+/// Installs the configured logger. If the file cannot be opened, reports why and logs to standard error instead. Must
+/// not be called concurrently.
 pub fn install(config: &Config) {
     let sink = open_sink(config);
     let level = if sink.is_some() { config.log_level } else { log::LevelFilter::Off };

@@ -1,4 +1,4 @@
-//! Login state: one for all sessions of a slot in this process.
+//! Login, logout and PIN changes. All of an application's sessions on a slot share one login state.
 
 use super::library::Library;
 use super::slot::Slot;
@@ -18,7 +18,8 @@ fn role(user_type: u64) -> Result<Role> {
     }
 }
 
-/// Says where a wrong PIN without a name was counted: somebody else who forgets the name would lock the default user.
+/// Warns that a wrong PIN without a user name was counted against the default user. Otherwise another user who omits
+/// their name would lock out the default user.
 fn tell_of_names(token: &Token, role: Role, pin: &[u8]) {
     let config = token.config();
     let default = if role == Role::Officer { &config.default_officer } else { &config.default_user };
@@ -34,7 +35,7 @@ fn tell_of_names(token: &Token, role: Role, pin: &[u8]) {
 }
 
 impl Library {
-    /// `user_type` is a CKU_ number; `name` comes from C_LoginUser.
+    /// C_Login and C_LoginUser. `user_type` is a CKU_ constant; `name` comes from C_LoginUser.
     pub fn login(&self, session: u64, user_type: u64, name: Option<&str>, pin: &[u8]) -> Result<()> {
         let session = self.session(session)?;
         if user_type == CKU_CONTEXT_SPECIFIC {
@@ -48,9 +49,8 @@ impl Library {
         answer
     }
 
-    /// Logs in the user whose login `prove` returns. `prove` checks the password, which takes long, and only this
-    /// caller waits for it. The slot's login and sessions may change meanwhile, so they are checked again
-    /// afterwards.
+    /// Installs the login that `authenticate` returns. The password check is slow, so it runs without blocking other
+    /// callers. The slot's login and sessions may change meanwhile, and are checked again afterwards.
     fn log_in(&self, session: Session, role: Role, prove: impl FnOnce() -> Result<Arc<Login>>) -> Result<()> {
         let slot = session.slot;
         if slot.valid_login().is_none() {
@@ -74,7 +74,7 @@ impl Library {
         let mut place = slot.login.write();
         let refused = match &*place {
             Some(present) => Some(taken(present)),
-            // Closing the last session logs out. A login that is stored after that would have no session.
+            // Closing the last session logs out, so a login stored after that would have no session.
             None if !session.is_open() => Some(Error::SessionHandleInvalid),
             None => read_only().err(),
         };
@@ -87,20 +87,20 @@ impl Library {
         Ok(())
     }
 
-    /// Gives `keep` the login of a session's slot, so that the program can have it back at another process.
+    /// Passes the slot's login to `keep`, which makes it resumable in another service process.
     pub fn keep_login<T>(&self, session: u64, keep: impl FnOnce(&Token, &Login) -> Result<T>) -> Result<T> {
         let slot = self.session(session)?.slot;
         let login = slot.login.read().clone().ok_or(Error::UserNotLoggedIn)?;
         keep(&slot.token, &login)
     }
 
-    /// The names of those who are logged in.
+    /// Returns the names of the logged-in users.
     pub fn logged_in_users(&self) -> Vec<String> {
         let login = |slot: &&'static Slot| slot.login.read().clone().filter(|login| !login.ended());
         self.slots.read().iter().filter_map(login).map(|login| login.name.clone()).collect()
     }
 
-    /// Brings a login back that was kept. `prove` returns it.
+    /// Resumes an earlier login, which `authenticate` returns.
     pub fn log_in_again(
         &self,
         session: u64,
@@ -114,7 +114,7 @@ impl Library {
         })
     }
 
-    /// Ends the logins for which `ends` answers true. Answers how many.
+    /// Ends the logins that match the predicate, and returns their count.
     pub(super) fn end_logins(&self, ends: &dyn Fn(&Login) -> bool) -> usize {
         let slots = self.slots.read().clone();
         let ended = slots.iter().filter(|slot| {
@@ -128,8 +128,8 @@ impl Library {
         ended.count()
     }
 
-    /// Ends the slot's login, if there is one and `ends` says so, and the operations that depend on it. Returns
-    /// whether it ended.
+    /// Ends the slot's login if it matches the predicate, along with the operations that depend on it. Returns whether
+    /// it did.
     fn log_out_where(&self, session: Session, ends: impl FnOnce(&Login) -> bool) -> bool {
         let ended = session.slot.log_out_if(|login, _| login.is_some_and(ends));
         if ended {
@@ -159,8 +159,8 @@ impl Library {
         self.change_password(session, old, new, false).map(drop)
     }
 
-    /// As C_SetPIN. With `end_logins`, the user is logged out everywhere else. Answers whether they are: a first password
-    /// of their own does that, too.
+    /// Like C_SetPIN. With `end_logins`, the user's other logins are ended; replacing a temporary password always does
+    /// that. Returns whether they were ended.
     pub fn change_password(&self, session: u64, old: &[u8], new: &[u8], end_logins: bool) -> Result<bool> {
         let session = self.session(session)?;
         let slot = session.slot;
@@ -177,8 +177,8 @@ impl Library {
         Ok(true)
     }
 
-    /// C_Login(CKU_CONTEXT_SPECIFIC): confirms the password for the operation that waits for it. `PinLocked` also
-    /// logs the user out, as PKCS#11 3.2 says of CKA_ALWAYS_AUTHENTICATE.
+    /// C_Login(CKU_CONTEXT_SPECIFIC): re-authenticates the operation that is waiting for it. `PinLocked` also logs the
+    /// user out, as PKCS#11 3.2 specifies for CKA_ALWAYS_AUTHENTICATE.
     fn confirm(&self, session: Session, pin: &[u8]) -> Result<()> {
         if !session.state()?.operations.awaits_login() {
             return Err(Error::OperationNotInitialized);
@@ -189,7 +189,7 @@ impl Library {
             self.log_out_where(session, |now| std::ptr::eq(now, &*login));
         }
         confirmed?;
-        // If somebody else logged in meanwhile, the password confirms nothing.
+        // If the login changed meanwhile, the verified password does not apply to it.
         let now = session.slot.login.read();
         if !now.as_ref().is_some_and(|now| Arc::ptr_eq(now, &login)) {
             return Err(Error::UserNotLoggedIn);

@@ -1,6 +1,6 @@
-//! Message-based functions (PKCS#11 3.2 §5.9, §5.11, §5.14, §5.16): one key and many messages, each whole or in
-//! parts. An error in a message ends only that message. The operation over all of them continues until
-//! C_Message…Final, a logout, or until the key may no longer be used.
+//! Message-based functions (PKCS#11 3.2 §5.9, §5.11, §5.14, §5.16): one key processes many messages, each single-part
+//! or multi-part. An error ends only the current message. The operation continues until C_Message…Final, a logout, or
+//! until the key may no longer be used.
 
 use super::Purpose;
 use super::key_check::key_use;
@@ -14,18 +14,17 @@ use strongroom_base::error::{Error, Result};
 use strongroom_crypto::{Direction, Secret};
 use strongroom_model::mechanism::{Key, Message, MessageShape, Params, Transform};
 
-/// A message about to begin.
+/// Everything needed to start a new message.
 struct Begin {
     session: Session,
     origin: Origin,
-    /// The parameter of all signatures. Ciphers have none here: each message brings its own.
+    /// The mechanism parameter for all signatures. Unused for ciphers, where each message has its own.
     params: Params,
     key: Arc<Key>,
 }
 
 impl Begin {
-    /// Starts the work on a message. After that, the use of a key that asks for it (CKA_STRONGROOM_AUDIT_USE) is
-    /// recorded.
+    /// Starts processing a message, then writes an audit entry if the key's use is audited (CKA_STRONGROOM_AUDIT_USE).
     fn start<T>(&self, params: Params, start: impl FnOnce(Arc<Key>, Params) -> Result<T>) -> Result<T> {
         let login = self.session.slot.login.read().clone();
         let wanted = key_use(&self.origin, &params);
@@ -35,7 +34,7 @@ impl Begin {
         Ok(started)
     }
 
-    /// Whether the message gets its audit entry when it ends, and not when it starts.
+    /// Returns whether the message's audit entry is written at its end rather than its start.
     fn records_at_end(&self) -> bool {
         is_recorded_signature(self.origin.purpose, &self.key)
     }
@@ -64,13 +63,13 @@ impl Begin {
     }
 }
 
-/// The message functions have their own error for a ciphertext that does not open.
+/// Maps a decryption failure to the error code that the message functions use.
 fn of_message(error: Error) -> Error {
     if error == Error::EncryptedDataInvalid { Error::AeadDecryptFailed } else { error }
 }
 
-/// Room for a message's bytes; `None` for a length query. Without data there is no length to ask for: a message of
-/// additional data alone is processed, and its tag verified, at the first call.
+/// Reserves output space for a message, or returns `None` for a length query. An empty message is never a length query:
+/// one with only associated data is processed, and its tag verified, in the first call.
 fn room<'a>(output: &'a mut Output<'_>, needed: usize, data: &[u8]) -> Result<Option<&'a mut [u8]>> {
     if needed == 0 && data.is_empty() {
         output.length = 0;
@@ -80,14 +79,14 @@ fn room<'a>(output: &'a mut Output<'_>, needed: usize, data: &[u8]) -> Result<Op
 }
 
 impl Library {
-    /// The structure of the parameter that comes with each message.
+    /// Returns the layout of the per-message parameter.
     pub fn message_shape(&self, session: u64, purpose: Purpose) -> Result<MessageShape> {
         let mut state = self.state(session)?;
         let operation = state.operations.running(purpose)?;
         operation.origin.mechanism.message.ok_or(Error::GeneralError)
     }
 
-    /// What a new message needs. Its key is one that may be used now.
+    /// Prepares a new message, after revalidating the key.
     fn begin_message(&self, session: u64, purpose: Purpose) -> Result<Begin> {
         let mut state = self.state_for(session, purpose)?;
         let session = state.session()?;
@@ -100,7 +99,7 @@ impl Library {
         Ok(Begin { session, origin, params: messages.params.clone(), key: Arc::clone(&messages.key) })
     }
 
-    /// Runs `work` on the operation over messages, if it is still running.
+    /// Runs `f` on the message-based operation, if it is still active.
     fn with_messages<T>(
         &self,
         session: u64,
@@ -164,7 +163,7 @@ impl Library {
         })
     }
 
-    /// C_EncryptMessageBegin, which makes the nonce, and C_DecryptMessageBegin.
+    /// C_EncryptMessageBegin, which generates the nonce, and C_DecryptMessageBegin.
     pub fn begin_cipher(
         &self,
         session: u64,
@@ -180,8 +179,8 @@ impl Library {
         self.put_current(session, &begin, Work::Transform(cipher), message.tag.len())
     }
 
-    /// Puts a message in place whose parts will come. Its use of the key was recorded just before, or will be at its end.
-    /// `tag`: the tag's length for ciphers, 0 for signatures.
+    /// Installs the state of a multi-part message. Its key use has just been audited, or will be at its end. `tag` is
+    /// the tag length for ciphers, and 0 for signatures.
     fn put_current(&self, session: u64, begin: &Begin, work: Work, tag: usize) -> Result<()> {
         let mut state = self.state(session)?;
         let operation = state.operations.running(begin.origin.purpose)?;
@@ -195,19 +194,18 @@ impl Library {
         Ok(())
     }
 
-    /// Ends the message whose parts are coming, if there is one. Called when an argument of the next part is
-    /// invalid.
+    /// Aborts the current multi-part message, if any. Called when a part has an invalid argument.
     pub fn drop_message(&self, session: u64, purpose: Purpose) {
-        // Without an operation over messages there is no message to end.
+        // Ignore the error: without a message-based operation there is nothing to abort.
         let _ = self.with_messages(session, purpose, |messages| {
             messages.current = None;
             Ok(())
         });
     }
 
-    /// Runs a step of the message in parts. The message ends with an error other than `BufferTooSmall`, and with
-    /// the last part unless that was a length query (`None`). During the step it is taken out of the state, so that
-    /// no call continues it after a panic.
+    /// Runs one step of a multi-part message. The message ends on any error except `BufferTooSmall`, and after the last
+    /// part unless that was a length query (`None`). Its state is taken out during the step, so that it cannot be
+    /// continued after a panic.
     fn next_part<T>(
         &self,
         session: u64,
@@ -244,7 +242,7 @@ impl Library {
                 return cipher.update(plain, room).map(Some);
             };
             progress.check_tag(tag)?;
-            // Some ciphers hold all output back until the end, others return it part by part. The sum is the same.
+            // Some ciphers buffer all output until the end, while others stream it. The total is the same.
             let whole = plain.len() + cipher.finish_length();
             let body = whole.checked_sub(tag.len()).ok_or(Error::MechanismParamInvalid)?;
             let Some(room) = room(output, body, plain)? else { return Ok(None) };
@@ -298,7 +296,7 @@ impl Library {
         self.put_current(session, &begin, begin.signature()?, 0)
     }
 
-    /// A key with CKA_ALWAYS_AUTHENTICATE asks for its password again for the next message.
+    /// Requires a new context-specific login for the next message if the key has CKA_ALWAYS_AUTHENTICATE.
     fn ask_again(&self, session: u64) -> Result<()> {
         let mut state = self.state(session)?;
         if state.operations.running(Purpose::MessageSign)?.messages()?.key.always_authenticate() {

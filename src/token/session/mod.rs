@@ -1,11 +1,13 @@
-//! The initialised library: slots, sessions, login state, and the life cycle of operations. `operation.rs` and
-//! `running.rs` implement that life cycle once, for every mechanism. `key_check.rs` ends what may not go on.
+//! The PKCS#11 session layer: slots, sessions, login state, and the life cycle of cryptographic operations.
+//! `operation.rs` and `running.rs` implement that life cycle once for all mechanisms. `key_check.rs` ends operations
+//! whose key may no longer be used.
 //!
-//! Files use only those below them (`ci/house.rs` has the order). At the bottom are `slot.rs`, `table.rs` and `running.rs`;
-//! then come `state.rs` with an open session, and `library.rs`.
+//! The files are layered, and each uses only lower ones (`pkcs11-tests/tests/architecture.rs` has the order). At the
+//! bottom are `slot.rs`, `table.rs` and `running.rs`; above them `state.rs`, with the state of an open session, and
+//! `library.rs`.
 //!
-//! Functions here take owned values or byte slices; C pointers end in `ffi`. Each call finds its session without a
-//! lock, and then locks only that session.
+//! Functions here take owned values or byte slices; C pointers stay in the `pkcs11` crate. Each call finds its session
+//! without a lock, and then locks only that session.
 
 pub mod application;
 mod derive;

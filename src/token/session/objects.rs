@@ -1,4 +1,4 @@
-//! Objects through a session: created, copied, changed, read, found.
+//! Object management functions: create, copy, destroy, read, modify and find.
 
 use super::keys::drafted;
 use super::library::Library;
@@ -17,7 +17,7 @@ impl Library {
         created.first().copied().ok_or(Error::GeneralError)
     }
 
-    /// Creates several objects that belong together, such as a key pair and its certificates: all of them or none.
+    /// Atomically creates several related objects, such as a key pair and its certificates.
     pub fn create_objects(&self, session: u64, templates: Vec<Template>) -> Result<Vec<Handle>> {
         let session = self.session(session)?;
         let login = session.slot.login.read().clone();
@@ -56,7 +56,7 @@ impl Library {
         Ok(session.slot.token.object(session.access(&login), object)?.object().encode().len())
     }
 
-    /// One result for each type in `kinds`, in order.
+    /// Reads attributes, returning one result for each type in `kinds`, in order.
     pub fn attributes(
         &self,
         session: u64,
@@ -74,7 +74,8 @@ impl Library {
         session.slot.token.modify(session.access(&login), object, template)
     }
 
-    /// A session object for a service's client with this scope: [`crate::token::Token::seal_object`].
+    /// Exports a session object, encrypted, for the service client with this scope. See
+    /// [`crate::token::Token::seal_object`].
     pub fn seal_object(&self, session: u64, scope: &[u8], object: Handle) -> Result<Option<Sealed>> {
         let session = self.session(session)?;
         let login = session.slot.login.read().clone();
@@ -85,7 +86,7 @@ impl Library {
         Ok(self.session(session)?.slot.token.private_session_objects())
     }
 
-    /// Restores what [`Library::seal_object`] made, as an object of this session.
+    /// Imports the output of [`Library::seal_object`] as an object of this session.
     pub fn restore_object(&self, session: u64, scope: &[u8], object: Handle, sealed: &[u8]) -> Result<()> {
         let session = self.session(session)?;
         let login = session.slot.login.read().clone();
@@ -105,7 +106,7 @@ impl Library {
         Ok(())
     }
 
-    /// At most `most` further handles.
+    /// C_FindObjects: returns up to `limit` more handles.
     pub fn find(&self, session: u64, most: usize) -> Result<Vec<Handle>> {
         let session = self.session(session)?;
         let mut state = session.state()?;
@@ -116,7 +117,7 @@ impl Library {
         Ok(next)
     }
 
-    /// How many handles [`Self::find`] would return. They stay to be found.
+    /// Returns how many handles [`Self::find`] would return, without consuming them.
     pub fn count_found(&self, session: u64, most: usize) -> Result<usize> {
         let state = self.state(session)?;
         let search = state.search.as_ref().ok_or(Error::OperationNotInitialized)?;

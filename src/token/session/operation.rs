@@ -1,5 +1,6 @@
-//! The one life cycle of operations: init, one-shot or parts, length queries, buffers that are too
-//! small, and the end (PKCS#11 3.2 §5.2, §5.8 to §5.14). `running` decides whether an operation continues or ends.
+//! The life cycle common to all cryptographic operations: init, single-part and multi-part calls, length queries,
+//! too-small buffers, and completion (PKCS#11 3.2 §5.2, §5.8 to §5.14). `running` decides whether an operation
+//! continues or ends.
 
 use super::Purpose;
 use super::key_check::{key_use, look_up, needs};
@@ -21,7 +22,7 @@ use strongroom_crypto::{Direction, Secret, random};
 use strongroom_model::mechanism::{Key, Mechanism, Params, Transform};
 use strongroom_model::token::Handle;
 
-/// Starts the work of a mechanism for a purpose. `MechanismInvalid` if the mechanism's row has no function for it.
+/// Creates a mechanism's context for a purpose. Returns `MechanismInvalid` if the mechanism does not support it.
 fn begin(purpose: Purpose, mechanism: &Mechanism, params: Params, key: Arc<Key>) -> Result<Work> {
     let none = Error::MechanismInvalid;
     Ok(match purpose {
@@ -35,7 +36,7 @@ fn begin(purpose: Purpose, mechanism: &Mechanism, params: Params, key: Arc<Key>)
         Purpose::MessageEncrypt | Purpose::MessageDecrypt => {
             Work::Messages(Box::new(Messages::new(Params::None, key)))
         }
-        // Fails now if the parameter is invalid, not at the first message.
+        // Validate the parameter now, rather than at the first message.
         Purpose::MessageSign => {
             mechanism.sign.ok_or(none)?(Arc::clone(&key), params.clone())?;
             Work::Messages(Box::new(Messages::new(params, key)))
@@ -49,7 +50,7 @@ fn begin(purpose: Purpose, mechanism: &Mechanism, params: Params, key: Arc<Key>)
 }
 
 impl Operation {
-    /// A new operation with a key that [`crate::token::Token::key_for_use`] gave for it.
+    /// Creates an operation with a key obtained from [`crate::token::Token::key_for_use`].
     pub fn keyed(origin: Origin, params: Params, key: Arc<Key>) -> Result<Operation> {
         let (_, secret) = needs(origin.purpose);
         let (awaits_login, private) = (secret && key.always_authenticate(), key.is_private());
@@ -70,7 +71,7 @@ impl Operation {
         Ok(self)
     }
 
-    /// A new digest.
+    /// Creates a digest operation.
     pub fn digest(origin: Origin, params: Params) -> Result<Operation> {
         let parameter = parameter::encoded(&params);
         let work = Work::Transform(origin.mechanism.digest.ok_or(Error::MechanismInvalid)?(params)?);
@@ -80,11 +81,11 @@ impl Operation {
     }
 }
 
-/// Runs the last call of a transform into a buffer that is shorter than the longest result.
+/// Runs a transform's final call when the output buffer is smaller than the maximum result.
 ///
-/// Only the padding tells how long a plaintext is, and the buffer needs room for that. If it has less, the result is
-/// thrown away, and the call can be repeated. Not with a key whose password is for one result (`one_result`): the lengths
-/// of many would be told for it.
+/// A plaintext's exact length is known only after unpadding, and the buffer need only hold that much. If it is still
+/// too small, the result is discarded and the call can be repeated. This is not done for keys that need a login per
+/// result (`one_result`), where one login would reveal the lengths of many plaintexts.
 fn fit(
     (transform, one_result): (&mut dyn Transform, bool),
     longest: usize,
@@ -104,7 +105,7 @@ fn fit(
     Ok(Some(()))
 }
 
-/// [`Library::make_iv`] for a token.
+/// Implements [`Library::generate_iv`] for a token.
 pub(super) fn made_iv(token: &Token, params: &mut Params) -> Result<Option<[u8; 12]>> {
     let Params::Gcm { iv, .. } = params else { return Ok(None) };
     if !iv.is_blank() || !token.config().token_ivs {
@@ -128,8 +129,8 @@ fn can(purpose: Purpose, mechanism: &Mechanism) -> bool {
 }
 
 impl Library {
-    /// Makes an IV in place of 12 zero bytes, if the slot's configuration has `token_ivs`. `None`: the caller's IV
-    /// stays. The operation that begins with it counts it for its key.
+    /// Replaces an IV of 12 zero bytes with a random one, if the slot is configured with `token_ivs`. Returns `None` if
+    /// the caller's IV is kept. The operation that uses the IV counts it against its key.
     pub fn make_iv(&self, session: u64, params: &mut Params) -> Result<Option<[u8; 12]>> {
         if !params.has_blank_iv() {
             return Ok(None);
@@ -137,7 +138,8 @@ impl Library {
         made_iv(&self.session(session)?.slot.token, params)
     }
 
-    /// C_EncryptInit and its like. `key` is `None` for digests. The content of `params` may be moved out.
+    /// C_EncryptInit and the other init functions. `key` is `None` for digests. The content of `params` may be moved
+    /// out.
     pub fn start(
         &self,
         session: u64,
@@ -153,8 +155,8 @@ impl Library {
             return Err(Error::MechanismInvalid);
         }
         let mut origin = Origin { purpose, mechanism, key: NO_KEY, generation: 0 };
-        // Judged with the key that the session used last, if it is this one: an operation that starts again is not
-        // judged a second time.
+        // Check approval now if this is the session's most recently used key, because a restarted operation skips the
+        // later check.
         let last = key.filter(|_| session.is_judged()).and_then(|key| state.operations.last_key(key));
         state.judge(&key_use(&origin, params).service(last.as_deref()))?;
         if purpose == Purpose::Digest {
@@ -176,11 +178,10 @@ impl Library {
                 key
             }
             Recent::Other => {
-                // Operations over messages record each message when it is processed.
+                // Message-based operations audit each message separately.
                 let records = !purpose.is_over_messages();
                 loop {
-                    // The login is locked before a session (`lock.rs`), so the session is unlocked while the key is
-                    // looked up.
+                    // Lock order is the login before the session (`lock.rs`), so unlock the session for the key lookup.
                     drop(state);
                     let key = look_up(&session, &mut origin, params, |key| {
                         if records && key.audits_use() {
@@ -194,11 +195,11 @@ impl Library {
                         Ok(Arc::clone(key.unrecorded()))
                     })?;
                     state = session.state()?;
-                    // A logout in between has already ended this session's operations. One that began now with this
-                    // key would survive it, so the key is looked up again.
+                    // A concurrent logout has already ended this session's operations. One started now would outlive
+                    // it, so look up the key again.
                     if origin.generation == token.generation() {
-                        // A key whose use is recorded, or that has dates, is not remembered: it is looked up and
-                        // checked at each use.
+                        // A key that is audited or has validity dates is not cached; it is looked up and checked on
+                        // every use.
                         if KeyCheck::of(&key) != KeyCheck::EachStep {
                             state.operations.remember(&origin, Arc::clone(&key));
                         }
@@ -217,7 +218,7 @@ impl Library {
         state.operations.begin(operation)
     }
 
-    /// C_EncryptInit and its like with a NULL mechanism: ends the running operation, if there is one.
+    /// An init function called with a NULL mechanism: ends the active operation, if any.
     pub fn stop(&self, session: u64, purpose: Purpose) -> Result<()> {
         self.state(session)?.operations.end(purpose);
         Ok(())
@@ -235,7 +236,7 @@ impl Library {
         Ok(())
     }
 
-    /// The operations of a session, as a service reports them to its client. A session that is closed has none.
+    /// Returns the status of a session's operations, which a service reports to its client. A closed session has none.
     pub fn operation_status(&self, session: u64) -> OperationStatus {
         self.state(session).map(|mut state| state.operations.status()).unwrap_or_default()
     }
@@ -280,7 +281,7 @@ impl Library {
         done.map(drop)
     }
 
-    /// C_EncryptUpdate and its like (C_DigestUpdate and C_SignUpdate give no bytes).
+    /// C_EncryptUpdate and the other update functions. C_DigestUpdate and C_SignUpdate produce no output.
     pub fn update(
         &self,
         session: u64,
@@ -303,8 +304,9 @@ impl Library {
         done.map(drop)
     }
 
-    /// Verifies a part of a ciphertext that comes twice, or at the end its tag. What is in the parts is given the second
-    /// time, by [`Library::update`]. So a long ciphertext is verified first, and nobody has to keep it.
+    /// First pass of a two-pass decryption: authenticates a part of the ciphertext, or finally its tag. The second
+    /// pass, through [`Library::update`], returns the plaintext. A long ciphertext can thus be verified before release
+    /// without being buffered.
     pub fn check(&self, session: u64, part: &[u8], is_tag: bool) -> Result<()> {
         let done = self.step(session, Purpose::Decrypt, false, |operation| {
             operation.in_parts = true;
@@ -314,7 +316,7 @@ impl Library {
         done.map(drop)
     }
 
-    /// C_EncryptFinal and its like.
+    /// C_EncryptFinal and the other final functions.
     pub fn finish(&self, session: u64, purpose: Purpose, output: &mut Output<'_>) -> Result<()> {
         let done = self.step(session, purpose, true, |operation| {
             let one_result = operation.one_result;

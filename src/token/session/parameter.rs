@@ -1,10 +1,10 @@
-//! The parameter of an operation, as a saved state contains it (`saved.rs`).
+//! Encoding of a mechanism parameter in a saved operation state (`saved.rs`).
 
 use strongroom_crypto::Hash;
 use strongroom_model::mechanism::Params;
 
-/// `None` if the mechanism cannot be saved. Called for every operation with a key, so the usual case, no parameter, must
-/// cost nothing.
+/// Encodes a parameter, or returns `None` if it cannot be saved. Called for every keyed operation, so the common case
+/// of no parameter must be free.
 pub fn encoded(params: &Params) -> Option<Box<[u8]>> {
     let number = |hash: &Hash| Hash::ALL.iter().position(|known| known == hash).map(|place| place as u8);
     Some(match params {
@@ -21,7 +21,7 @@ pub fn encoded(params: &Params) -> Option<Box<[u8]>> {
     })
 }
 
-/// Reads what [`encoded`] wrote.
+/// Decodes the output of [`encode`].
 pub fn decoded(bytes: &[u8]) -> Option<Params> {
     let hash = |number: u8| Hash::ALL.get(usize::from(number)).copied();
     Some(match bytes {
@@ -54,7 +54,7 @@ mod tests {
         {
             assert_eq!(decoded(&encoded(&given).unwrap()), Some(given));
         }
-        // What cannot be saved is refused, not cut or guessed.
+        // A parameter that cannot be saved is rejected, not truncated or guessed.
         assert_eq!(encoded(&Params::MacLength(300)), None);
         assert_eq!(encoded(&Params::Iv(vec![1])), None);
         for wrong in [&[0][..], &[1], &[2, 0, 0, 1], &[2, 99, 0, 1, 1], &[9, 9]] {

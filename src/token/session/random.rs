@@ -1,4 +1,4 @@
-//! Random numbers.
+//! C_SeedRandom and C_GenerateRandom.
 
 use super::library::Library;
 use strongroom_base::error::Result;

@@ -1,8 +1,8 @@
-//! Signatures by private keys whose use is recorded (CKA_STRONGROOM_AUDIT_USE). Their audit entry has a hash of what was
-//! signed, so it is written at the end of the operation. The caller gets the signature only after the entry is on the disk.
+//! Signatures with private keys whose use is audited (CKA_STRONGROOM_AUDIT_USE). The audit entry includes a hash of the
+//! signed data, so it is written at the end of the operation. The signature is released only once the entry is on disk.
 //!
-//! Every other use is recorded when it begins, without a hash. That includes MACs: their input is often a secret that could be
-//! guessed from its hash, such as a password or a card number.
+//! All other uses are audited when they begin, without a hash. That includes MACs, whose input is often a secret that
+//! could be guessed from its hash, such as a password or card number.
 
 use super::Purpose;
 use crate::audit::Note;
@@ -16,14 +16,14 @@ use strongroom_crypto::resumable::Resumable;
 use strongroom_model::mechanism::{Key, Mechanism, Transform, prehashed};
 use zeroize::Zeroizing;
 
-/// Whether this use of a key must be a [`RecordedSignature`].
+/// Returns whether this use of a key requires an [`AuditedSignature`].
 pub(super) fn is_recorded_signature(purpose: Purpose, key: &Key) -> bool {
     key.audits_use()
         && key.class() == CKO_PRIVATE_KEY
         && matches!(purpose, Purpose::Sign | Purpose::SignRecover | Purpose::MessageSign)
 }
 
-/// Wraps the transform that signs. A length query never reaches `finish`, and so leaves no entry.
+/// Wraps a signing transform to audit its input. A length query never reaches `finish`, and so writes no entry.
 pub(super) struct RecordedSignature {
     signer: Box<dyn Transform>,
     mechanism: &'static Mechanism,
@@ -105,8 +105,8 @@ impl Transform for RecordedSignature {
     }
 }
 
-/// A saved state is the length of the input hash's state, that state, and the signer's. `short_input` is not needed: only
-/// mechanisms that hash their input can be saved.
+/// The saved state is the length of the input hash state, that state, and the signer's state. `short_input` is not
+/// needed, because only mechanisms that hash their input can be saved.
 impl Resumable for RecordedSignature {
     fn save(&mut self) -> Result<Zeroizing<Vec<u8>>> {
         let own = self.input_hash.save()?;

@@ -1,8 +1,7 @@
-//! The running operations of a session: when each continues or ends, and how a finished one starts again without
-//! being built anew.
+//! A session's active operations: when each continues or ends, and how a finished one is reused without being rebuilt.
 //!
-//! A length query and a buffer that is too small leave an operation as it is. A missing password for its key lets it
-//! wait. Success and every other error end it.
+//! A length query or a too-small buffer leaves an operation unchanged. An operation that needs a context-specific login
+//! waits for it. Completion and every other error end it.
 
 use super::Purpose;
 use crate::token::Token;
@@ -16,21 +15,21 @@ use strongroom_crypto::resumable::Resumable;
 use strongroom_model::mechanism::{Key, Mechanism, Params, Transform, Verifier};
 use strongroom_model::token::Handle;
 
-/// Where a result goes: the caller's buffer, or nowhere for a length query. `length` is set on Ok and on
-/// `BufferTooSmall`, to the bytes written or needed.
+/// The destination of a result: the caller's buffer, or none for a length query. `length` is set to the bytes written
+/// on `Ok`, or the bytes needed on `BufferTooSmall`.
 pub struct Output<'a> {
     pub buffer: Option<&'a mut [u8]>,
     pub length: usize,
 }
 
 impl Output<'_> {
-    /// Whether there is a buffer, with less room than `needed`.
+    /// Returns whether there is a buffer and it is shorter than `needed`.
     pub(super) fn is_shorter(&self, needed: usize) -> bool {
         matches!(&self.buffer, Some(buffer) if buffer.len() < needed)
     }
 
-    /// The first `needed` bytes of the buffer; `None` for a length query. A length query never returns 0: the
-    /// caller would allocate nothing and pass NULL again, which is another length query.
+    /// Returns the first `needed` bytes of the buffer, or `None` for a length query. A length query never reports 0,
+    /// because the caller would allocate nothing and pass NULL again, which is another length query.
     pub(super) fn room(&mut self, needed: usize) -> Result<Option<&mut [u8]>> {
         self.length = needed;
         match &mut self.buffer {
@@ -50,13 +49,13 @@ pub(super) enum Work {
     Messages(Box<Messages>),
 }
 
-/// An operation over many messages (C_MessageSignInit and its like).
+/// The state of a message-based operation, such as one started by C_MessageSignInit.
 pub(super) struct Messages {
-    /// The parameter of each signature. Ciphers have none here: each message brings its own.
+    /// The mechanism parameter for all signatures. Unused for ciphers, where each message has its own.
     pub params: Params,
-    /// As it was looked up the last time.
+    /// The key as of the most recent lookup.
     pub key: Arc<Key>,
-    /// The message that is being processed in parts.
+    /// The multi-part message in progress.
     pub current: Option<Work>,
     pub progress: Progress,
 }
@@ -67,7 +66,7 @@ impl Messages {
     }
 }
 
-/// The progress of a message in parts.
+/// The progress of a multi-part message.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Progress {
     /// Ciphertext bytes received so far.
@@ -99,7 +98,7 @@ impl Work {
     }
 }
 
-/// The handle that stands for no key, as in C.
+/// The handle value for "no key", like CK_INVALID_HANDLE.
 pub(super) const NO_KEY: Handle = 0;
 
 /// What an operation was started with.
@@ -124,25 +123,25 @@ impl Origin {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
     Runs,
-    /// Runs, but the next operation with the same purpose may replace it: it was restored by C_SetOperationState, or
-    /// refused a step without its key's password. The next step makes it one that runs.
+    /// Active, but a new operation with the same purpose may replace it: it was restored by C_SetOperationState, or a
+    /// step was rejected for lack of a context-specific login. The next step makes it `Active`.
     GivesWay,
-    /// Finished, and can start again without being built anew.
+    /// Finished, and kept so that it can be restarted without being rebuilt.
     Rests,
-    /// In the middle of a step, or the step panicked. No call continues from a half-changed state.
+    /// A step is in progress, or has panicked. No call may continue from such a partly updated state.
     Steps,
 }
 
-/// When an operation asks for its key again (`key_check.rs`).
+/// When an operation revalidates its key (`key_check.rs`).
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum KeyCheck {
-    /// There is no key.
+    /// The operation has no key.
     Never,
-    /// A public key of a session: after a change in this process.
+    /// For public session keys: after a change in this process.
     AfterChange,
-    /// Every other key: also when this process has not looked at the token's file for 50 ms.
+    /// For most keys: after a change, and when this process has not checked the token file for 50 ms.
     InTime,
-    /// A key that has dates, or whose use is recorded.
+    /// For keys that have validity dates or whose use is audited: at every step.
     EachStep,
 }
 
@@ -162,25 +161,25 @@ pub(super) struct Operation {
     pub work: Work,
     pub origin: Origin,
     pub key_check: KeyCheck,
-    /// When the use of the key was recorded the last time, if it is.
+    /// When the key's use was last audited, if it is audited.
     pub recorded: Option<Instant>,
-    /// The work is a `RecordedSignature`, which writes its own entry: its steps need none.
+    /// Whether the operation is a `RecordedSignature`, which writes its own audit entry, so that its steps need none.
     pub records_at_end: bool,
-    /// When the token did not answer the question for the key.
+    /// When revalidation last found the token unavailable.
     pub unanswered: Option<Instant>,
     phase: Phase,
-    /// Parts were processed, so a one-shot call is no longer possible.
+    /// Whether an update call was made, which rules out a single-part call.
     pub in_parts: bool,
-    /// 0 unless the operation waits for the password of a key with CKA_ALWAYS_AUTHENTICATE. If several wait, the
-    /// one that began or was refused last has the highest number.
+    /// Nonzero while the operation waits for a context-specific login (CKA_ALWAYS_AUTHENTICATE). Of several waiting
+    /// operations, the one started or rejected most recently has the highest value.
     pub awaits_login: u64,
-    /// The key has CKA_ALWAYS_AUTHENTICATE, so one password is for one result.
+    /// Whether the key has CKA_ALWAYS_AUTHENTICATE, so that one login allows only one result.
     pub one_result: bool,
     /// The key is private, so the operation ends at logout.
     pub private: bool,
     /// The signature that [`Purpose::VerifySignature`] verifies.
     pub signature: Vec<u8>,
-    /// The parameter as a saved state holds it; `None` if it cannot be saved.
+    /// The encoded parameter for a saved state; `None` if it cannot be saved.
     pub parameter: Option<Box<[u8]>>,
 }
 
@@ -207,7 +206,7 @@ impl Operation {
         matches!(self.phase, Phase::Runs | Phase::GivesWay)
     }
 
-    /// Whether it uses its key now. One over messages does not between two of them.
+    /// Returns whether the key is in use now. A message-based operation does not use it between messages.
     pub fn uses_key(&self) -> bool {
         !matches!(&self.work, Work::Messages(messages) if messages.current.is_none())
     }
@@ -230,7 +229,7 @@ impl Operation {
         }
     }
 
-    /// The state that changes from part to part, if it can be saved.
+    /// Returns the operation's intermediate state, if it can be saved.
     pub fn resumable(&mut self) -> Option<&mut dyn Resumable> {
         match &mut self.work {
             Work::Transform(transform) => transform.resumable(),
@@ -244,16 +243,16 @@ impl Operation {
     }
 }
 
-/// What a session remembers about the key that an operation asks for.
+/// The result of looking up a key in the session's cache.
 pub(super) enum Recent {
-    /// Nothing valid: the operation asks for another key, or the key may have changed.
+    /// The cache holds a different key, or the key may have changed.
     Other,
     Key(Arc<Key>),
-    /// The key and a finished operation with it, which was started again.
+    /// The key was cached with a finished operation, which has been restarted.
     Started,
 }
 
-/// The key used last: most sessions use one key in one way again and again.
+/// The most recently used key. Most sessions use one key in the same way repeatedly.
 struct Last {
     handle: Handle,
     generation: u64,
@@ -262,16 +261,16 @@ struct Last {
 
 #[derive(Default)]
 pub(super) struct Operations {
-    /// One place for each purpose; empty until the first operation, because most sessions of a program with very
-    /// many start none. Operations stay in their place: moving one costs more than a step of a short one.
+    /// One entry per purpose. Empty until the first operation, because programs with very many sessions leave most of
+    /// them idle. Operations are not moved, since a move costs more than a step of a short operation.
     places: Vec<Option<Operation>>,
-    /// How many operations that wait for a login have begun so far.
+    /// Counter that orders the operations waiting for a context-specific login.
     waited: u64,
-    /// The key used last. Finished operations that have a key were started with this one.
+    /// The most recently used key. All idle keyed operations were started with it.
     last: Option<Last>,
 }
 
-/// The flag that names the operation of a purpose in C_SessionCancel and in a service's responses.
+/// Returns the flag for a purpose, as used in C_SessionCancel and in a service's responses.
 pub(super) fn flag(purpose: Purpose) -> OperationSet {
     match purpose {
         Purpose::Encrypt => CKF_ENCRYPT,
@@ -301,22 +300,23 @@ impl Operations {
         self.at(purpose).is_some_and(|operation| operation.runs())
     }
 
-    /// `OperationActive` if an operation of this purpose is running. Two kinds give way. pkcs11-provider 1.0 begins
-    /// signatures in sessions where it restored one and never continued it. And a program that hears that the key's
-    /// password is missing may begin anew, or give the password and go on.
+    /// Returns `OperationActive` if an operation with this purpose is active and not replaceable. Two kinds are
+    /// replaceable. One is a restored operation, because pkcs11-provider 1.0 starts signatures in sessions where it
+    /// restored one and never continued it. The other was rejected for lack of a context-specific login: the
+    /// application may either start over, or log in and continue.
     pub fn check_free(&mut self, purpose: Purpose) -> Result<()> {
         let gives_way = |operation: &mut Operation| !operation.runs() || operation.phase == Phase::GivesWay;
         if self.at(purpose).is_none_or(gives_way) { Ok(()) } else { Err(Error::OperationActive) }
     }
 
-    /// The running operation; `UserNotLoggedIn` while it waits for its key's password.
+    /// Returns the active operation, or `UserNotLoggedIn` while it waits for a context-specific login.
     pub fn running(&mut self, purpose: Purpose) -> Result<&mut Operation> {
         let operation = self.at(purpose).filter(|operation| operation.runs());
         let operation = operation.ok_or(Error::OperationNotInitialized)?;
         if operation.awaits_login > 0 { Err(Error::UserNotLoggedIn) } else { Ok(operation) }
     }
 
-    /// Whether the next step may use its key as it was looked up. Every step asks this, so it must cost little.
+    /// Returns whether the next step can skip key revalidation. Called on every step, so it must be cheap.
     pub fn has_current_key(&self, purpose: Purpose, token: &Token) -> bool {
         let Some(Some(operation)) = self.places.get(purpose as usize) else { return true };
         match operation.key_check {
@@ -327,7 +327,7 @@ impl Operations {
         }
     }
 
-    /// The running operation that began with this mechanism and key, if another thread has not ended it.
+    /// Returns the active operation with this mechanism and key, unless another thread has ended it.
     pub fn running_as(&mut self, origin: &Origin) -> Option<&mut Operation> {
         let same = |now: &Origin| std::ptr::eq(now.mechanism, origin.mechanism) && now.key == origin.key;
         self.at(origin.purpose).filter(|operation| operation.runs() && same(&operation.origin))
@@ -350,7 +350,7 @@ impl Operations {
         self.places[place] = Some(operation);
     }
 
-    /// All running operations.
+    /// Iterates over all active operations.
     pub fn all(&mut self) -> impl Iterator<Item = &mut Operation> {
         self.places.iter_mut().flatten().filter(|operation| operation.runs())
     }
@@ -391,7 +391,7 @@ impl Operations {
         }
     }
 
-    /// Ends the operations with private keys and forgets the key used last: called at logout.
+    /// Ends the operations with private keys and clears the key cache. Called at logout.
     pub fn end_private(&mut self) {
         self.drop_if(|operation| operation.private || !operation.runs());
         self.last = None;
@@ -401,7 +401,7 @@ impl Operations {
         self.all().any(|operation| operation.awaits_login > 0)
     }
 
-    /// The password was right. It confirms one operation: of those that wait, the one that began or was refused last.
+    /// Applies a successful context-specific login to one waiting operation: the one started or rejected most recently.
     pub fn confirm(&mut self) {
         if let Some(last) = self.all().max_by_key(|operation| operation.awaits_login) {
             last.awaits_login = 0;
@@ -415,13 +415,14 @@ impl Operations {
         }
     }
 
-    /// Refuses a step of an operation that waits for its key's password. The next password is for this one.
+    /// Rejects a step of an operation that is waiting for a context-specific login. The next such login applies to this
+    /// operation.
     pub fn refuse(&mut self, purpose: Purpose) {
         self.ask_again(purpose);
         self.give_way(purpose);
     }
 
-    /// Makes an operation wait for its key's password, and a password confirm it before all others that wait.
+    /// Makes an operation wait for a context-specific login, ahead of all other waiting operations.
     pub fn ask_again(&mut self, purpose: Purpose) {
         self.waited += 1;
         let waited = self.waited;
@@ -430,19 +431,19 @@ impl Operations {
         }
     }
 
-    /// Makes a key that was just looked up the one used last, and drops finished operations with other keys.
+    /// Caches a key that was just looked up, and drops idle operations that use other keys.
     pub fn remember(&mut self, origin: &Origin, key: Arc<Key>) {
         self.drop_if(|operation| !operation.runs() && operation.origin.key != NO_KEY);
         self.last = Some(Last { handle: origin.key, generation: origin.generation, key });
     }
 
-    /// The key used last, if this is its handle.
+    /// Returns the cached key if it has this handle.
     pub fn last_key(&self, handle: Handle) -> Option<Arc<Key>> {
         self.last.as_ref().filter(|last| last.handle == handle).map(|last| Arc::clone(&last.key))
     }
 
-    /// Starts the finished operation again if it began in the same way and accepts the parameters. Sets the
-    /// origin's generation if the key is the one used last and still valid.
+    /// Looks up the origin's key in the cache, and if it is still valid, sets the origin's generation. Also restarts
+    /// the idle operation if it has the same origin and accepts the parameters.
     pub fn start_recent(
         &mut self,
         origin: &mut Origin,
@@ -462,8 +463,8 @@ impl Operations {
         self.last.as_ref().map_or(Recent::Other, |last| Recent::Key(Arc::clone(&last.key)))
     }
 
-    /// Starts the finished operation again if it began in the same way and accepts the parameters. Does not check
-    /// the key: digests, which have none, call this directly.
+    /// Restarts the idle operation if it has the same origin and accepts the parameters. Does not check the key;
+    /// digests, which have none, call this directly.
     pub fn start_again(&mut self, origin: &Origin, params: &mut Params) -> bool {
         let rests = |rested: &&mut Operation| rested.phase == Phase::Rests && rested.origin.is(origin);
         let rested = self.at(origin.purpose).filter(rests);
@@ -477,8 +478,8 @@ impl Operations {
         })
     }
 
-    /// Runs one step of an operation, and ends the operation where the life cycle says so. A step that panics ends
-    /// it too: no call continues from a half-changed state. The state comes from [`super::Library::state_for`].
+    /// Runs one step of an operation, and ends the operation if the life cycle requires it. A panic also ends it, so
+    /// that no call continues from a partly updated state. Get the state from [`super::Library::state_for`].
     pub fn step<T>(
         &mut self,
         purpose: Purpose,
@@ -510,8 +511,8 @@ impl Operations {
         result
     }
 
-    /// Keeps a finished operation so that it can start again, if its mechanism supports that. It must have no key,
-    /// or the key used last at the same generation.
+    /// Keeps a finished operation for reuse, if its mechanism supports that. It must have no key, or use the cached key
+    /// at the same generation.
     fn rest(&mut self, purpose: Purpose) -> bool {
         let Some(operation) = self.places.get_mut(purpose as usize).and_then(Option::as_mut) else {
             return false;

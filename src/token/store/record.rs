@@ -77,7 +77,7 @@ pub enum BodyKey<'a> {
 /// A searchable value: attribute type and value; stored only as a keyed hash with its scope.
 pub type Term = (u64, Vec<u8>);
 
-/// The columns of a [`RecordHeader`], in the order that [`header_from_row`] reads them.
+/// The columns of a [`RecordHeader`], in the order that [`header`] reads them.
 pub(super) const HEADER: &str = "kind, id, version, epoch, author, owner, flags";
 
 pub(super) fn header(row: &rusqlite::Row<'_>) -> Result<Header> {

@@ -1,8 +1,8 @@
-//! Reads the rows of a token from its file, and puts them back unchanged. Backups are made of these rows.
+//! Export and import of a token's raw rows, which are the content of a backup.
 //!
-//! Encrypted data stays encrypted: bodies, wrapped keys, terms and lines of the audit log are exported as they are in
-//! the file. Only an [`Identity`] has the token's secrets in the clear, and whoever stores one encrypts it. [`Check`]
-//! checks rows outside the file as strictly as they are checked in it.
+//! Bodies, wrapped keys, terms and audit lines are exported still encrypted, exactly as stored. Only a
+//! [`TokenIdentity`] holds the token's secrets in plaintext, so the caller must encrypt it before storing it.
+//! [`ExportVerifier`] verifies exported rows as strictly as the store verifies its file.
 
 use super::connection::{self, sql};
 use super::digest::{self, State, Sum};
@@ -16,36 +16,36 @@ use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
 use strongroom_model::config::SlotConfig;
 
-/// What makes a file this token and no other: the token's id, its secrets and its state.
+/// Identifies a token and its exported state: token id, key ring and state row.
 #[derive(Clone)]
 pub struct Identity {
     pub token: Id,
-    /// The secrets, not encrypted.
+    /// The token's secrets, in plaintext.
     pub ring: Ring,
-    /// The `state` row: the digest's root, how many records, the end of the log, under a MAC.
+    /// The `state` row: digest root, record count and end of the audit log, protected by a MAC.
     pub state: Vec<u8>,
 }
 
-/// A record with everything that is stored of it, encrypted as in the file.
+/// A record with its wrapped keys and search terms, encrypted as in the file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RecordRow {
     pub record: Record,
-    /// Its data key as wrapped for each holder, by holder.
+    /// The data key wrapped for each grantee, sorted by grantee.
     pub keys: Vec<(Id, Vec<u8>)>,
-    /// Its entries in the blind index, in order.
+    /// The record's blind index entries, sorted.
     pub terms: Vec<[u8; 16]>,
 }
 
-/// The rows of a token, in the order of an export: the identity, the records, the audit log.
+/// One item of an export. The order is: identity, records, audit log.
 pub enum Row {
     Identity(Identity),
     Record(RecordRow),
-    /// A line of the audit log, encrypted, after its number.
+    /// A sequence number and its encrypted audit line.
     Line(u64, Vec<u8>),
 }
 
-/// Checks the rows of a token outside its file: the records against the token's state, and the numbers and the end of
-/// the audit log. Also decrypts bodies that are under the token's own keys.
+/// Verifies exported rows: the records against the state digest, and the sequence numbers and end of the audit log. Can
+/// also decrypt bodies that are under the token's own keys.
 pub struct Check {
     keys: Keys,
     state: State,
@@ -55,7 +55,7 @@ pub struct Check {
 }
 
 impl Check {
-    /// `DeviceError` if the state is not valid under the secrets of this identity.
+    /// Returns `DeviceError` if the state row does not authenticate under the identity's secrets.
     pub fn new(identity: &Identity) -> Result<Check> {
         // No row is encrypted under the file key, so any key will do for it.
         let keys = Keys::new(identity.token, identity.ring.root.clone(), identity.ring.clone());
@@ -64,17 +64,17 @@ impl Check {
         Ok(Check { keys, state, sums: BTreeMap::new(), records: 0, log: Tip::default() })
     }
 
-    /// How many records there must be.
+    /// The expected number of records.
     pub fn records(&self) -> u64 {
         self.state.records
     }
 
-    /// Where the log must end.
+    /// The expected end of the audit log.
     pub fn tip(&self) -> Tip {
         self.state.log
     }
 
-    /// Where the log ended with the line that came last.
+    /// The last audit line verified so far.
     pub fn so_far(&self) -> Tip {
         self.log
     }
@@ -86,7 +86,7 @@ impl Check {
         Ok(())
     }
 
-    /// Checks and decrypts the next line of the log.
+    /// Verifies and decrypts the next audit line.
     pub fn line(&mut self, sequence: u64, body: &[u8]) -> Result<Vec<u8>> {
         let next = follows(self.log, sequence);
         let line = seal::open_line(&self.keys, sequence, body).filter(|_| next);
@@ -107,7 +107,7 @@ impl Check {
         row.terms.contains(&self.keys.term(row.record.header.owner, term))
     }
 
-    /// Checks that these were all rows, and the right ones, as the state says. `DeviceError` if not.
+    /// Checks that the rows seen match the state row exactly. Returns `DeviceError` otherwise.
     pub fn finish(self) -> Result<()> {
         if self.log != self.state.log {
             return Err(Error::DeviceError.because("the audit log does not end where the token says"));
@@ -120,20 +120,19 @@ impl Check {
     }
 }
 
-/// How often the end of an export tries to empty SQLite's log, and how long it waits between tries: readers are soon
-/// gone.
+/// Attempt limit and retry interval for truncating the WAL after an export. Readers usually finish quickly.
 const TRIES: u32 = 50;
 const PAUSE: Duration = Duration::from_millis(20);
 
 impl Store {
-    /// Passes all rows to `take`, as they are at one moment. Reads on a connection of its own, so only a fork of this
-    /// process has to wait. `DeviceError` if the file was damaged or altered.
+    /// Passes a consistent snapshot of all rows to `visit`. Uses a separate connection, so it blocks only a fork of
+    /// this process. Returns `DeviceError` if the file is corrupt or was tampered with.
     pub fn export(&self, take: &mut dyn FnMut(Row) -> Result<()>) -> Result<()> {
         let _gate = GATE.read();
         self.tell_rows(take)
     }
 
-    /// As `export`; the caller holds the gate.
+    /// Like `export`, for a caller that already holds the fork gate.
     fn tell_rows(&self, take: &mut dyn FnMut(Row) -> Result<()>) -> Result<()> {
         self.link.in_place()?;
         let told = self.link.reader()?.read(|connection| self.tell_rows_of(connection, take));
@@ -147,8 +146,8 @@ impl Store {
         let identity = Identity { token: self.keys.token, ring: self.keys.ring().clone(), state };
         let mut check = Check::new(&identity)?;
         take(Row::Identity(identity))?;
-        // By kind, and objects by rowid: a restored token returns search results in the same order. One query for all
-        // of this would sort the whole token in memory.
+        // Export by kind, with objects in rowid order, so that a restored token returns search results in the same
+        // order. A single query would sort the whole token in memory.
         let object = Kind::Object as u8;
         for selection in [
             format!("kind < {object} ORDER BY kind, id"),
@@ -190,8 +189,8 @@ impl Store {
         Ok(())
     }
 
-    /// Empties SQLite's own log, in which deleted data stays during a long read. This fails while readers come one
-    /// after the other. Then the next deletion or the last close does it.
+    /// Truncates the WAL, where deleted data lingers during a long read. This can fail under continuous readers; the
+    /// next deletion or the last close then does it.
     pub fn empty_log(&self) {
         if self.read_only() {
             return;
@@ -209,8 +208,8 @@ impl Store {
         }
     }
 
-    /// Makes a new file for the token that `identity` names, with a new file key under the seal that `config` names.
-    /// `first` puts the rows back: all or nothing. A present file is never touched.
+    /// Atomically creates a file for the token in `identity`, with a new file key under the seal in `config`.
+    /// `populate` imports the rows. An existing file is never modified.
     pub fn restore(
         config: &SlotConfig,
         identity: &Identity,
@@ -221,8 +220,8 @@ impl Store {
         Self::make(config, Keys::of_new_file(identity.token, identity.ring.clone())?, &wrapping, first)
     }
 
-    /// Makes a new file with the content of another one, with a new file key under the seal that `config` names. `last`
-    /// may then change the content: all or nothing. A present file is never touched.
+    /// Atomically creates a copy of another store, with a new file key under the seal in `config`. `finalize` may
+    /// modify the copy in the same transaction. An existing file is never modified.
     pub fn copy(
         config: &SlotConfig,
         from: &Store,
@@ -249,14 +248,14 @@ impl Store {
         })
     }
 
-    /// Whether this is the token that `identity` names, with the same root secret.
+    /// Returns whether this store has the token id and root secret of `identity`.
     pub fn is(&self, identity: &Identity) -> bool {
         self.keys.token == identity.token && self.keys.ring().root == identity.ring.root
     }
 }
 
-/// Whether the line with this number may follow this end of the log. If old entries were removed, a log begins with any
-/// number. The chain of its lines shows whether they were removed properly.
+/// Returns whether `sequence` may follow `end` in the audit log. A pruned log may start at any number; the hash chain
+/// shows whether the pruning was legitimate.
 fn follows(end: Tip, sequence: u64) -> bool {
     if end == Tip::default() { sequence > 0 } else { sequence == end.sequence + 1 }
 }
@@ -284,12 +283,12 @@ pub(super) fn terms_of(connection: &Connection, object: Id) -> Result<Vec<[u8; 1
 }
 
 impl Change<'_> {
-    /// Removes all records, and keeps the audit log. Other processes then discard everything that they have cached.
+    /// Deletes all records but keeps the audit log. Other processes then discard their caches.
     pub fn empty(&mut self) -> Result<()> {
         for table in ["records", "keys", "terms", "digest", "changes"] {
             self.connection.execute(&format!("DELETE FROM {table}"), []).map_err(sql)?;
         }
-        // A gap in the numbers of the change log: every process reads everything again, whatever point it had reached.
+        // Leave a gap in the change log's sequence, which forces every process to reload everything.
         let gap = "UPDATE sqlite_sequence SET seq = seq + 2 WHERE name = 'changes'";
         self.connection.execute(gap, []).map_err(sql)?;
         self.state = State { log: self.state.log, ..State::default() };
@@ -297,14 +296,14 @@ impl Change<'_> {
         self.state.save(self.connection, self.keys)
     }
 
-    /// Removes the audit log, to replace it with one that has all of its lines and more.
+    /// Deletes the audit log, so that it can be replaced by one that extends it.
     pub fn empty_lines(&mut self) -> Result<()> {
         self.connection.execute("DELETE FROM audit", []).map_err(sql)?;
         self.state.log = Tip::default();
         Ok(())
     }
 
-    /// Puts a record back as it was, and replaces a present one.
+    /// Imports an exported record unchanged, replacing any existing one.
     pub fn put_back(&mut self, row: &RecordRow) -> Result<()> {
         let Record { header, body } = &row.record;
         self.remove(header.kind, header.id)?;
@@ -313,7 +312,7 @@ impl Change<'_> {
         self.insert_keys_and_terms(row)
     }
 
-    /// Puts the next line of the log back as it was.
+    /// Imports the next exported audit line unchanged.
     pub fn put_line_back(&mut self, sequence: u64, body: &[u8]) -> Result<()> {
         let line =
             seal::open_line(self.keys, sequence, body)
@@ -325,7 +324,7 @@ impl Change<'_> {
         Ok(())
     }
 
-    /// Whether the file now has the same root and number of records as `identity`, which came with the rows.
+    /// Returns whether the file now has the digest root and record count recorded in `identity`.
     pub fn is_whole(&mut self, identity: &Identity) -> Result<bool> {
         self.write_state()?;
         let there = State::parse(&identity.state, self.keys)?;

@@ -1,10 +1,9 @@
-//! The only place that encrypts and decrypts record bodies and lines of the audit log, with keys derived from the
-//! token's secrets (`ring`).
+//! Encryption of record bodies and audit lines, with keys derived from the token's key ring (`ring`).
 //!
-//! A body has a salt (16 bytes), then AES-256-GCM ciphertext and tag. The key is HMAC(base key, salt) and the nonce is
-//! zero: each salt makes a key of its own, so no nonce can repeat. Associated data: the token's id and every field of
-//! the clear header; for a line, the token's id, "audit" and its sequence (u64 LE). A private object that an officer
-//! brought back is encrypted twice: see `restored.rs`.
+//! A body is a 16-byte salt followed by the AES-256-GCM ciphertext and tag. The key is HMAC(base key, salt) and the
+//! nonce is zero: every salt gives a fresh key, so no key and nonce pair repeats. The associated data is the token id
+//! and all header fields; for an audit line, it is the token id, "audit" and the sequence number (u64 LE). A private
+//! object restored by an officer is encrypted twice: see `restored.rs`.
 
 use super::change::People;
 use super::ring::{Known, Ring};
@@ -18,7 +17,7 @@ const SALT: usize = 16;
 const TAG: usize = 16;
 const NONCE: [u8; 12] = [0; 12];
 
-/// The derivation string for the key of record bodies, which is derived from an epoch's secret.
+/// The HKDF info string for deriving the record body key from an epoch's secret.
 pub(super) const BODIES: &[u8] = b"strongroom record bodies";
 
 /// The file key, the token's secrets, and the keys derived from them.
@@ -31,9 +30,9 @@ pub struct Keys {
     pub digest: KeyedHmac,
     pub state: KeyedHmac,
     pub(super) people: People,
-    /// The key for bodies of records that belong to no epoch.
+    /// The body key for records that belong to no epoch.
     pub(super) standing: Secret,
-    /// The HMAC key for the rows of the wrappings.
+    /// The HMAC key that authenticates key slots.
     pub wrappings: Secret,
     pub(super) first: Known,
 }
@@ -55,12 +54,12 @@ impl Keys {
         }
     }
 
-    /// The keys of a new token.
+    /// Generates the keys for a new token.
     pub fn random() -> Result<Keys> {
         Keys::of_new_file(Id::random()?, Ring::random()?)
     }
 
-    /// The keys of a new file for a token that exists elsewhere.
+    /// Generates a new file key for a replica or restore of an existing token.
     pub fn of_new_file(token: Id, ring: Ring) -> Result<Keys> {
         Ok(Keys::new(token, Secret::random(32)?, ring))
     }
@@ -74,13 +73,13 @@ impl Keys {
         Some(derive::hkdf_sha256(&self.token.0, secret, purpose.as_bytes(), 32))
     }
 
-    /// A secret for a purpose outside of `store`. It is the same in all epochs.
+    /// Derives a secret for use outside `store`. It is the same in all epochs.
     pub fn derived(&self, purpose: &[u8]) -> Secret {
         let purpose = [b"strongroom above: ", purpose].concat();
         derive::hkdf_sha256(&self.token.0, &self.ring().root, &purpose, 32)
     }
 
-    /// The blind index entry of a term in an owner's scope.
+    /// Computes the blind index entry for a term in an owner's scope.
     pub fn term(&self, owner: Id, (kind, value): &Term) -> [u8; 16] {
         let hash = self.index.sha256(&[&owner.0, &kind.to_le_bytes(), value]);
         let mut term = [0; 16];
@@ -89,7 +88,7 @@ impl Keys {
     }
 }
 
-/// The header fields in a fixed order and width.
+/// Serialises the header fields in a fixed order and width.
 pub fn header_bytes(header: &Header) -> [u8; 65] {
     let mut out = [0; 65];
     out[0] = header.kind as u8;
@@ -127,8 +126,8 @@ pub fn seal(keys: &Keys, header: &Header, key: BodyKey<'_>, plain: &[u8]) -> Res
     seal_bytes(base(keys, header, key)?, &associated(keys, header), plain)
 }
 
-/// Encrypts a body that was encrypted under another epoch before. The salt is derived from the content, so that all
-/// hosts of a cluster make the same bytes of the same record. Other content, or another header, has another salt.
+/// Re-encrypts a body for a new epoch. The salt is derived from the header and content, so that all hosts produce the
+/// same ciphertext for the same record, while different inputs get different salts.
 pub fn seal_again(keys: &Keys, header: &Header, plain: &[u8]) -> Result<Vec<u8>> {
     let (base, associated) = (base(keys, header, BodyKey::Seal)?, associated(keys, header));
     let mut salt = [0; SALT];
@@ -150,7 +149,7 @@ fn seal_salted(base: &Secret, salt: [u8; SALT], associated: &[u8], plain: &[u8])
     Ok(body)
 }
 
-/// Decrypts the body of a record. `DeviceError` if it does not decrypt.
+/// Decrypts the body of a record. Returns `DeviceError` on failure.
 pub fn open(keys: &Keys, record: &Record, key: BodyKey<'_>) -> Result<Secret> {
     match restored::inner(keys, record)? {
         Some(inner) => open_once(keys, &inner, key),
@@ -158,12 +157,12 @@ pub fn open(keys: &Keys, record: &Record, key: BodyKey<'_>) -> Result<Secret> {
     }
 }
 
-/// As `open`, for a body under one of the token's own keys, but logs nothing when it fails.
+/// Like `decrypt_record`, for a body under one of the token's own keys, but does not log failures.
 pub fn tried(keys: &Keys, record: &Record) -> Option<Secret> {
     open_bytes(keys.bodies(&record.header)?, &associated(keys, &record.header), &record.body)
 }
 
-/// As `open`, but removes only the outer encryption of a body that is encrypted twice.
+/// Like `decrypt_record`, but removes only the outer layer of a double-encrypted body.
 pub fn open_once(keys: &Keys, record: &Record, key: BodyKey<'_>) -> Result<Secret> {
     let base = base(keys, &record.header, key)?;
     let opened = open_bytes(base, &associated(keys, &record.header), &record.body);
@@ -178,8 +177,8 @@ pub(super) fn open_bytes(base: &Secret, associated: &[u8], body: &[u8]) -> Optio
     Some(plain)
 }
 
-/// Encrypts other data for every host that has an epoch's secret, or (`None`) the root secret. Each purpose has a key
-/// of its own.
+/// Encrypts a message for every host that has the given epoch's secret, or the root secret if the epoch is `None`. Each
+/// purpose uses a separate key.
 pub fn seal_for(
     keys: &Keys,
     (purpose, epoch): (&str, Option<u32>),
@@ -191,7 +190,7 @@ pub fn seal_for(
     seal_bytes(&key, &[&keys.token.0[..], associated].concat(), plain)
 }
 
-/// Decrypts what `seal_for` encrypted; `None` if it does not decrypt.
+/// Decrypts the output of `seal_for`. Returns `None` on failure.
 pub fn open_for(
     keys: &Keys,
     (purpose, epoch): (&str, Option<u32>),
@@ -210,7 +209,7 @@ pub fn seal_line(keys: &Keys, sequence: u64, line: &[u8]) -> Result<Vec<u8>> {
     seal_bytes(&keys.log, &associated_with_line(keys, sequence), line)
 }
 
-/// Decrypts a line of the audit log; `None` if it is not the one with this number.
+/// Decrypts an audit line. Returns `None` if it does not authenticate with this sequence number.
 pub fn open_line(keys: &Keys, sequence: u64, body: &[u8]) -> Option<Vec<u8>> {
     open_bytes(&keys.log, &associated_with_line(keys, sequence), body).map(|line| line.to_vec())
 }

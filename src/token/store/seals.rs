@@ -1,15 +1,14 @@
-//! The seals of an open token: listing, adding and removing them, and exchanging the one in use.
+//! Management of an open token's seals: listing, adding, removing, and rotating the one in use.
 //!
-//! The exchange of a key file or passphrase file takes three steps. After each of them the configured file opens the
-//! token:
+//! Rotating a key file or passphrase file takes three steps. The configured file can open the token after each of them:
 //!
-//! * The new key is written into a file beside the old one.
-//! * A wrapping under the new key is added to the token's file, beside the old wrapping.
-//! * In one write transaction, which shuts out every other exchange, the new key takes the old one's name and the old
-//!   wrapping is removed.
+//! * The new key is written to a temporary file next to the old one.
+//! * A key slot for the new key is added to the token file, alongside the old slot.
+//! * In one write transaction, which excludes other rotations, the new key file replaces the old one and the old slot
+//!   is deleted.
 //!
-//! If a process is killed before the end of the last step, one wrapping too many is left. It names the one that it was
-//! to replace, so the next exchange removes it.
+//! A process killed before the last step completes leaves one extra key slot. That slot records which one it was meant
+//! to replace, so the next rotation removes it.
 
 use super::digest::State;
 use super::provider::{self, Provider, Successor};
@@ -20,16 +19,16 @@ use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
 use strongroom_model::config::SealConfig;
 
-/// The most seals of a token: to open it, each may cost a run of Argon2id.
+/// Limit on seals per token, because opening the token may cost one Argon2id run per seal.
 const MOST: usize = 8;
 
-/// What may be shown of a seal.
+/// The non-secret description of a seal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SealInfo {
     pub number: u32,
     /// `None` if the row is damaged or of a newer version.
     pub provider: Option<Provider>,
-    /// Seconds since 1970. `None` if the row is damaged or of a newer version.
+    /// Creation time in Unix seconds. `None` if the row is corrupt or of a newer version.
     pub made: Option<u64>,
     pub state: SealState,
 }
@@ -38,18 +37,18 @@ pub struct SealInfo {
 pub enum SealState {
     /// The configured key or passphrase opens it.
     InUse,
-    /// Not altered; another key or passphrase opens it.
+    /// Authentic, but opened by a different key or passphrase.
     Intact,
     Altered,
-    /// Left by an exchange that is in progress or was broken off.
+    /// Left by a rotation that is in progress or was interrupted.
     LeftOver,
 }
 
-/// An exchange in progress: the new key is in a file beside the old one.
+/// A seal rotation in progress. The new key is staged in a file next to the old one.
 pub struct Rotation {
     old: Opened,
     new: Wrapping,
-    /// `None` if the passphrase stays, and only gets a new salt.
+    /// `None` if the passphrase is kept and only the salt changes.
     successor: Option<Successor>,
 }
 
@@ -57,15 +56,15 @@ fn changed() -> Error {
     Error::FunctionFailed.because("the token's seals were changed meanwhile by somebody else")
 }
 
-/// The numbers of the seals that exchanges of `old` left, however many were broken off, and `old` itself. Each seal says
-/// which one it was to replace, and no number is given again while a later seal is there. So seals belong together that
-/// replace one another, or the same one, which may be gone.
+/// Returns the numbers of `old` and of all seals left by interrupted rotations of it. Each seal records which one it
+/// replaces, and numbers are not reused while a later seal exists. Seals are therefore related if one replaces the
+/// other, or if both replace the same seal, which may have been deleted.
 fn exchanged(old: &Row, rows: &[Row], keys: &Keys) -> BTreeSet<u32> {
     let replaces = |row: &Row| row.fields().map(|said| said.replaces).filter(|number| *number != 0);
     let intact = rows.iter().filter(|row| *row == old || row.intact(keys));
     let pairs: Vec<_> = intact.filter_map(|row| Some([row.number, replaces(row)?])).collect();
     let mut found = BTreeSet::from([old.number]);
-    // Each round finds one more, or there are no more.
+    // Transitive closure: each round adds at least one seal until none is left to add.
     for _ in &pairs {
         let more = pairs.iter().filter(|pair| pair.iter().any(|number| found.contains(number)));
         let more: Vec<u32> = more.flatten().copied().collect();
@@ -75,12 +74,12 @@ fn exchanged(old: &Row, rows: &[Row], keys: &Keys) -> BTreeSet<u32> {
 }
 
 impl Store {
-    /// The seal that the configured key or passphrase opens, if any. Holds no lock while it tries them.
+    /// Returns the seal that the configured key or passphrase opens, if any. Holds no lock while trying them.
     pub fn opened_by(&self, config: &SealConfig) -> Result<Option<Opened>> {
         wrapping::find(|| self.read(wrapping::rows), self.keys.token, config)
     }
 
-    /// All seals. `in_use`: the one that the configured key or passphrase opens.
+    /// Lists all seals. `in_use` is the one that the configured key or passphrase opens.
     pub fn seals(&self, in_use: Option<&Opened>) -> Result<Vec<SealInfo>> {
         let rows = self.read(wrapping::rows)?;
         let exchanged = in_use.map(|opened| exchanged(&opened.row, &rows, &self.keys)).unwrap_or_default();
@@ -109,8 +108,8 @@ impl Store {
 }
 
 impl Change<'_> {
-    /// Adds a seal. `replaces` is the number of the seal that it is to replace, or 0. `ActionProhibited` if there are
-    /// too many.
+    /// Adds a seal. `replaces` is the number of the seal that it will replace, or 0. Returns `ActionProhibited` if the
+    /// limit is reached.
     fn insert_seal(&mut self, wrapping: &Wrapping, replaces: u32) -> Result<Row> {
         State::load(self.connection, self.keys)?;
         let rows = wrapping::rows(self.connection)?;
@@ -125,7 +124,7 @@ impl Change<'_> {
         wrapping.save(self.connection, self.keys, number, replaces)
     }
 
-    /// Adds a seal and gives its number.
+    /// Adds a seal and returns its number.
     pub fn add_seal(&mut self, wrapping: &Wrapping) -> Result<u32> {
         self.insert_seal(wrapping, 0).map(|row| row.number)
     }
@@ -149,8 +148,8 @@ impl Change<'_> {
             return Err(changed());
         }
         let is_used = |row: &Row| in_use.is_some_and(|opened| opened.row == *row);
-        // An exchange that was broken off leaves two seals, and only the one in use opens the token. If neither is in
-        // use, the older one counts as good, because the key of the newer one never reached its place.
+        // An interrupted rotation leaves two seals, of which only the one in use opens the token. If neither is in use,
+        // the older one counts as valid, because the newer one's key file was never installed.
         let exchanged = in_use.map(|opened| exchanged(&opened.row, &rows, self.keys)).unwrap_or_default();
         let left_over = |row: &Row| row.is_successor(&rows) || exchanged.contains(&row.number);
         let opens = |row: &Row| is_used(row) || (row.intact(self.keys) && !left_over(row));
@@ -170,8 +169,9 @@ impl Change<'_> {
 }
 
 impl Rotation {
-    /// Writes the new key or passphrase into a file beside the old one. Without a new passphrase the old one stays, and
-    /// gets a new salt. `ActionProhibited` if it cannot be written from here, or if the new passphrase is the old one.
+    /// Stages the new key or passphrase in a file next to the old one. If no new passphrase is given, the old one is
+    /// kept with a new salt. Returns `ActionProhibited` if the source cannot be written, or if the new passphrase
+    /// equals the old one.
     pub fn begin(old: Opened, config: &SealConfig, new_passphrase: Option<Secret>) -> Result<Rotation> {
         let provider = Provider::of(config);
         if provider == Provider::Passphrase && new_passphrase.is_none() {
@@ -195,14 +195,14 @@ impl Rotation {
         self.new.provider()
     }
 
-    /// Whether there is a new key or passphrase, and not only a new salt.
+    /// Returns whether the key or passphrase changes, rather than only the salt.
     pub fn exchanges(&self) -> bool {
         self.successor.is_some()
     }
 
-    /// Adds the new wrapping beside the old one, and gives its number. Only for an exchange with a new key or
-    /// passphrase. The old wrapping must still be there: without it, the new one would look like a good seal if this
-    /// process is killed now.
+    /// Adds the new key slot alongside the old one, and returns its number. Only for a rotation with a new key or
+    /// passphrase. The old slot must still exist; otherwise the new one would look like a valid seal if this process
+    /// were killed now.
     pub fn add(&self, change: &mut Change<'_>) -> Result<u32> {
         if !wrapping::rows(change.connection)?.contains(&self.old.row) {
             return Err(changed());
@@ -210,8 +210,8 @@ impl Rotation {
         change.insert_seal(&self.new, self.replaces()).map(|row| row.number)
     }
 
-    /// The last step: puts the new key in the old one's place, and removes the old wrapping. `number` is what `add`
-    /// gave. Gives the numbers of the seal in use and of the removed ones.
+    /// Completes the rotation: installs the new key file and deletes the old key slot. `number` is the result of `add`.
+    /// Returns the numbers of the seal now in use and of the deleted seals.
     pub fn finish(
         &self,
         change: &mut Change<'_>,
@@ -248,8 +248,8 @@ impl Rotation {
         Ok((number, gone))
     }
 
-    /// Whether the new key may have taken the old one's place. Then its wrapping must stay, whatever failed. This is
-    /// also so if the key cannot be read: the fault that stopped the exchange may have the same effect on reading.
+    /// Returns whether the new key file may have been installed, in which case its key slot must be kept. Also true if
+    /// the key file is unreadable, since the failure that stopped the rotation may affect reading too.
     pub fn may_be_in_place(&self, config: &SealConfig) -> bool {
         let Some(successor) = &self.successor else { return false };
         provider::material(config).map_or(true, |now| now == successor.material)

@@ -1,6 +1,7 @@
-//! Finding records: one by kind and id, many by the blind index.
+//! Record lookup: by kind and id, or by search terms in the blind index.
 //!
-//! A search opens no record. So a damaged object is listed, too, and reports its damage when a program uses it.
+//! A search does not decrypt records. A corrupt object is therefore still listed, and the error appears when an
+//! application uses it.
 
 use super::connection::sql;
 use super::record::{HEADER, header};
@@ -16,7 +17,7 @@ use strongroom_base::error::{Error, Result};
 pub struct RowId(i64);
 
 impl Change<'_> {
-    /// The id of a record that begins with these bytes. It is not authenticated until the record is loaded.
+    /// Finds a record id with this prefix. The result is not authenticated until the record is loaded.
     pub fn id_with_prefix(&self, kind: Kind, prefix: &[u8]) -> Result<Option<Id>> {
         let filled =
             |filler: u8| -> [u8; 16] { std::array::from_fn(|at| prefix.get(at).copied().unwrap_or(filler)) };
@@ -58,12 +59,12 @@ pub(super) fn list(connection: &Connection, kind: Kind) -> Result<Vec<Header>> {
     Ok(headers)
 }
 
-/// What a search gives of each record that it finds.
+/// What a search returns for each matching record: its header, or only its id.
 pub(super) trait Found: Sized {
     const COLUMNS: &str;
-    /// The beginning of a query by terms, of which `t0` is the first.
+    /// Returns the start of a query by terms. `t0` is the first term.
     fn by_term() -> String {
-        // CROSS JOIN keeps SQLite's planner from starting anywhere but at the first term.
+        // CROSS JOIN forces SQLite's planner to start with the first term.
         format!(
             "SELECT {} FROM terms t0 CROSS JOIN records r ON r.kind = ?1 AND r.id = t0.object",
             Self::COLUMNS
@@ -90,7 +91,7 @@ impl Found for Id {
     }
 }
 
-/// As [`super::Store::find`].
+/// Implements [`super::Store::find`].
 pub(super) fn find<T: Found>(
     connection: &Connection,
     keys: &Keys,
@@ -106,8 +107,9 @@ pub(super) fn find<T: Found>(
     Ok(found)
 }
 
-/// Adds the records that have all these hashed terms. SQLite looks up the first one, and filters by the rest. Without
-/// hashes: the records of an owner, by [`RowId`]. (A hash includes its scope, so it needs no owner beside it.)
+/// Appends the records that have all these hashed terms to `found`. SQLite looks up the first term and filters by the
+/// rest. Each hash includes its scope, so `owner` is used only if there are no hashes: the result is then the owner's
+/// records in [`RowId`] order.
 pub(super) fn search<T: Found>(
     connection: &Connection,
     kind: Kind,
@@ -133,36 +135,38 @@ pub(super) fn search<T: Found>(
     values.extend(hashes.iter().map(|hash| hash.to_vec().into()));
     let mut rows = statement.query(rusqlite::params_from_iter(values)).map_err(sql)?;
     while let Some(row) = rows.next().map_err(sql)? {
-        // There may be very many records. If memory runs out, the search fails and the program goes on.
+        // The result may be very large. If memory runs out, fail the search instead of aborting the application.
         found.try_reserve(1).map_err(|_| Error::HostMemory)?;
         found.push(T::read(row)?);
     }
     Ok(())
 }
 
-/// The queries that list a user's objects. `keys` has no index by holder, so there are two plans with the same results.
+/// The queries that list a user's objects. `keys` has no index by grantee, so there are two equivalent plans.
 struct Plan {
-    /// The ids of the user's records by rowid, as one value with commas: a result row for each would cost a quarter more. Only
-    /// objects have a user as their owner.
+    /// Selects the ids of the user's records in rowid order, as one comma-separated value; a row per id would cost 25%
+    /// more. Only objects are owned by users.
     owned: &'static str,
-    /// Objects whose data key, as wrapped for the user ?1, has another length than ?2. At least all that the user owns.
+    /// Selects objects whose data key, wrapped for user ?1, has a length other than ?2. Covers at least all such
+    /// objects that the user owns.
     given: &'static str,
 }
 
-/// Does not read the records and data keys of other users.
+/// Uses the owner index, and so skips other users' records and data keys.
 const BY_INDEX: Plan = Plan {
     owned: "SELECT group_concat(id) FROM records INDEXED BY records_by_owner WHERE kind = 3 AND owner = ?",
     given: "SELECT r.id FROM records r CROSS JOIN keys k ON k.object = r.id AND k.holder = ?1 \
         WHERE r.kind = 3 AND r.owner = ?1 AND length(k.wrapped) <> ?2",
 };
 
-/// Reads both tables once. Less than half the cost for a user who owns the whole token.
+/// Scans both tables once. Less than half the cost for a user who owns the whole token.
 const BY_SCAN: Plan = Plan {
     owned: "SELECT group_concat(id) FROM records NOT INDEXED WHERE owner = ?",
     given: "SELECT object FROM keys WHERE length(wrapped) <> ?2 AND +holder = ?1",
 };
 
-/// An estimate from a few evenly spaced rows. Counting would cost a third of the list itself.
+/// Estimates from a few evenly spaced rows whether the user owns most records. An exact count would add a third to the
+/// cost of the listing.
 fn owns_most_records(connection: &Connection, user: Id) -> Result<bool> {
     const SAMPLES: i64 = 3;
     let query = "SELECT owner FROM records WHERE rowid > (SELECT max(rowid) FROM records) / ?1 * ?2 LIMIT 1";
@@ -176,7 +180,7 @@ fn owns_most_records(connection: &Connection, user: Id) -> Result<bool> {
     Ok(owned > SAMPLES / 2)
 }
 
-/// Runs [`Plan::owned`].
+/// Runs the query [`ListingPlan::owned`].
 fn concatenated_ids(connection: &Connection, query: &str, user: Id) -> Result<Vec<Id>> {
     let mut statement = connection.prepare_cached(query).map_err(sql)?;
     let mut rows = statement.query([user.0]).map_err(sql)?;
@@ -193,7 +197,7 @@ fn concatenated_ids(connection: &Connection, query: &str, user: Id) -> Result<Ve
     Ok(found)
 }
 
-/// As [`super::Store::objects_of`].
+/// Implements [`super::Store::objects_of`].
 pub(super) fn objects_of(
     connection: &Connection,
     keys: &Keys,

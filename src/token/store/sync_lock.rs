@@ -1,12 +1,11 @@
-//! Which process of this host synchronises a token with the other members of its cluster.
+//! Elects the one process on this host that replicates a token, and publishes its status.
 //!
-//! There is one at a time. It has a lock on a file beside the token's (`.sync-lock`), and writes its condition into
-//! another one (`.sync`, a line of JSON). An agent, which synchronises for as long as it runs, has a second lock
-//! (`.sync-agent`): other processes then leave the work to the agent. One more file (`.sync-request`) asks the process
-//! that synchronises to read everything again.
+//! That process locks a file next to the token file (`.sync-lock`), and writes its status to another (`.sync`, one line
+//! of JSON). An agent, which replicates for as long as it runs, holds a second lock (`.sync-agent`); other processes
+//! then leave replication to it. A further file (`.sync-request`) requests a full resync.
 //!
-//! All of this is advice between processes of one host. Nothing secret is in these files, and whoever can write them
-//! could also stop the synchronisation altogether.
+//! All of this is advisory coordination between local processes. The files hold no secrets, and anyone who can write to
+//! them could stop replication anyway.
 
 use super::connection::io;
 use super::draft::draft_of;
@@ -18,63 +17,63 @@ use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 use strongroom_base::error::{Error, Result};
 
-/// The condition of the process that synchronises the token.
+/// The status of the process that replicates the token.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Condition {
     pub pid: u32,
-    /// Whether etcd answers, and this host has read everything that was there.
+    /// Whether etcd is reachable and this host has caught up with it.
     pub connected: bool,
-    /// Not connected, but it was a moment ago, or etcd answers again: callers with a change wait for it.
+    /// Disconnected only a moment ago, or etcd is reachable again. Writers wait for the reconnection.
     pub returning: bool,
-    /// Why it is not connected, or what was noticed last, such as a refused record.
+    /// The reason for being disconnected, or the most recent problem, such as a rejected record.
     pub last_error: String,
-    /// What etcd's operator has to do before etcd is full.
+    /// Actions that the etcd operator must take before etcd runs out of space.
     pub etcd_warnings: Vec<String>,
-    /// How many records from etcd were refused since this process started.
+    /// Number of records from etcd that were rejected since this process started.
     pub refused: u64,
-    /// The etcd server that it is connected to, or was last.
+    /// The current or most recent etcd endpoint.
     pub endpoint: String,
-    /// While it reads: the number of records done, and of all records.
+    /// Progress while catching up: records processed, and the total.
     pub reading: Option<(u64, u64)>,
-    /// The name of the last request to read everything again that was carried out.
+    /// The id of the most recently completed resync request.
     pub resynced: String,
-    /// The condition of the other hosts, as far as this process knows it.
+    /// The status of the other hosts, as far as this process knows.
     #[serde(rename = "peers")]
     pub members: Vec<SeenMember>,
 }
 
-/// What is known of another host. Times in seconds since 1970 by this host's clock, 0 for never.
+/// The status of another cluster member. Times are Unix seconds by this host's clock; 0 means never.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SeenMember {
     /// The member's id.
     #[serde(rename = "peer")]
     pub id: String,
-    /// When something new was last received from it.
+    /// When new data was last received from the member.
     pub heard: u64,
-    /// When it was last known to have everything that the others have.
+    /// When the member was last known to be in sync.
     pub in_step: u64,
     pub standing: Standing,
-    /// Since when it has this standing.
+    /// When the member entered its current state.
     pub since: u64,
 }
 
-/// The condition of another host, as seen from here.
+/// The replication state of another member, as seen from this host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Standing {
     InStep,
-    /// It has not read, or not sent, everything.
+    /// The member has not yet received or sent all changes.
     Behind,
-    /// It reports that it has everything, and so does this host, but their state digests differ.
+    /// Both the member and this host report being up to date, but their state digests differ.
     Differs,
-    /// It has sent nothing for so long that it must be cut off or switched off.
+    /// The member has sent nothing for so long that it must be partitioned or down.
     Silent,
-    /// It has never sent anything.
+    /// The member has never sent anything.
     Unheard,
 }
 
-/// The lock of the process that synchronises a token. Released when dropped, and by the kernel when the process ends.
+/// The lock held by the process that replicates a token. Released on drop, or by the kernel when the process exits.
 pub struct SyncLock {
     _lock: ProcessLock,
     token: PathBuf,
@@ -83,7 +82,7 @@ pub struct SyncLock {
 /// The lock of this host's agent. Released like [`SyncLock`].
 pub struct Agent(#[allow(dead_code)] ProcessLock);
 
-/// The lock's file. Its time also signals that there are changes to send: see [`ring`].
+/// Returns the lock file's path. Its modification time also signals changes to replicate: see [`notify_changes`].
 pub fn lock_of(token: &Path) -> PathBuf {
     token.with_extension("sync-lock")
 }
@@ -96,7 +95,7 @@ fn request_of(token: &Path) -> PathBuf {
     token.with_extension("sync-request")
 }
 
-/// Writes a file beside the token anew, whole.
+/// Atomically replaces a file next to the token file.
 fn put_in_place(token: &Path, path: &Path, text: &[u8]) -> Result<()> {
     let draft = draft_of(path);
     let written = make_file(&draft, 0o666, Some(token)).and_then(|mut file| file.write_all(text));
@@ -104,8 +103,8 @@ fn put_in_place(token: &Path, path: &Path, text: &[u8]) -> Result<()> {
     written.map_err(|e| io(path, &e))
 }
 
-/// Asks the process that synchronises this token to read everything again. Gives the name of the request. When that is
-/// done, [`Condition::resynced`] has this name.
+/// Requests a full resync from the replicating process, and returns the request id. [`ReplicationStatus::resynced`]
+/// holds that id once the resync is complete.
 pub fn ask_to_read_again(token: &Path) -> Result<String> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let name = format!("{}-{}", std::process::id(), now.as_nanos());
@@ -113,42 +112,41 @@ pub fn ask_to_read_again(token: &Path) -> Result<String> {
     Ok(name)
 }
 
-/// Signals to the process that synchronises the token that there are changes to send. This sets the time of the lock's
-/// file, which that process watches. The token's own files are no such signal: they change before a commit can be seen,
-/// and not after it.
+/// Notifies the replicating process of new changes by touching the lock file, which it watches. Watching the token's
+/// own files would not work: they change before a commit becomes visible, not after.
 pub fn ring(token: &Path) {
     use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_NOW, utimensat};
     let now = Timespec { tv_sec: 0, tv_nsec: UTIME_NOW };
     let times = Timestamps { last_access: now, last_modification: now };
-    // If no process has ever synchronised this token, there is no such file.
+    // The file does not exist if the token has never been replicated.
     let _ = utimensat(CWD, lock_of(token), &times, AtFlags::empty());
 }
 
 impl SyncLock {
-    /// `None` while somebody else has the lock.
+    /// Acquires the lock. Returns `None` if it is already held.
     pub fn become_for(token: &Path) -> Result<Option<SyncLock>> {
         let Some(lock) = ProcessLock::take(&lock_of(token), token)? else { return Ok(None) };
-        // A process that was killed may have left its condition, which is not true any more.
+        // A killed process may have left a stale status file.
         let _ = std::fs::remove_file(condition_of(token));
         Ok(Some(SyncLock { _lock: lock, token: token.to_owned() }))
     }
 
-    /// Writes the condition of this process, for others to read.
+    /// Publishes this process's status for other processes to read.
     pub fn tell(&self, condition: &Condition) -> Result<()> {
         let text = serde_json::to_vec(condition).map_err(|e| Error::GeneralError.because(e))?;
         let path = condition_of(&self.token);
         put_in_place(&self.token, &path, &text).inspect_err(|_| {
-            // The former condition may not be true any more.
+            // The previous status may be stale now.
             let _ = std::fs::remove_file(&path);
         })
     }
 
-    /// The name of the request to read everything again, if there is one. It stays until that is done.
+    /// Returns the id of the pending resync request, if any. It stays pending until completed.
     pub fn asked_to_read_again(&self) -> Option<String> {
         std::fs::read_to_string(request_of(&self.token)).ok()
     }
 
-    /// Removes this request after it was carried out. A newer one stays.
+    /// Removes a completed resync request. A newer request is kept.
     pub fn has_read_again(&self, request: &str) {
         if self.asked_to_read_again().is_some_and(|name| name == request) {
             let _ = std::fs::remove_file(request_of(&self.token));
@@ -163,24 +161,24 @@ impl Drop for SyncLock {
 }
 
 impl Agent {
-    /// `None` while another process is the agent.
+    /// Acquires the agent lock. Returns `None` if another process is the agent.
     pub fn become_for(token: &Path) -> Result<Option<Agent>> {
         Ok(ProcessLock::take(&token.with_extension("sync-agent"), token)?.map(Agent))
     }
 }
 
-/// The process that is this host's agent, or is about to be.
+/// Returns the PID of the process that is, or is becoming, this host's agent.
 pub fn agent(token: &Path) -> Option<u32> {
     ProcessLock::holder(&token.with_extension("sync-agent"))
 }
 
-/// The process that synchronises this token.
+/// Returns the PID of the process that replicates this token.
 pub fn holder(token: &Path) -> Option<u32> {
     ProcessLock::holder(&lock_of(token))
 }
 
-/// The condition of the process that synchronises this token; `None` if there is none. If it has not written its
-/// condition yet, it counts as not connected, without a reason.
+/// Returns the status of the replicating process, or `None` if there is no such process. One that has not published a
+/// status yet is reported as disconnected, with no error.
 pub fn condition(token: &Path) -> Option<Condition> {
     let pid = holder(token)?;
     let said = std::fs::read(condition_of(token)).ok();

@@ -1,4 +1,4 @@
-//! Reads everything and names what is wrong.
+//! Full integrity check of a token file.
 
 use super::connection::sql;
 use super::digest::{self, State, Sum};
@@ -8,8 +8,8 @@ use rusqlite::Connection;
 use std::collections::BTreeMap;
 use strongroom_base::error::Result;
 
-/// Compares every record with its element, every bucket with its records and the root with the buckets. SQLite checks
-/// the file's pages. Calls `watch` with the number of records done and the number of all records.
+/// Verifies each record against its digest element, each bucket against its records, and the root against the buckets.
+/// Also runs SQLite's integrity check. Calls `progress` with the number of records verified and the total.
 pub fn verify(connection: &Connection, keys: &Keys, watch: &mut dyn FnMut(u64, u64)) -> Result<Report> {
     let mut report = Report::default();
     let pages: String =

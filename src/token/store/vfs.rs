@@ -1,16 +1,16 @@
-//! The file access that SQLite uses for a token: it replaces the unused part of each page with zeros.
+//! A SQLite VFS for token files that zeroes the unused part of each page, so that deleted data does not stay on disk.
 //!
-//! With `secure_delete` SQLite overwrites the cells and the pages that it frees. But when it splits and joins pages of
-//! a tree (`rebuildPage`), copies of cells stay in the gap between the cell pointers and the cells. SQLite does not
-//! overwrite these copies when the rows are removed. So the gap is blanked whenever a page is written into the file,
-//! which is when the log is moved there. `connection::truncate_log` removes the copies in the log and in memory.
+//! With `secure_delete`, SQLite overwrites the cells and pages that it frees. But when it splits or merges B-tree pages
+//! (`rebuildPage`), copies of cells remain in the gap between the cell pointers and the cell content, and are not
+//! overwritten when the rows are deleted. This VFS zeroes that gap whenever a page is written to the database file,
+//! that is, at a checkpoint. `connection::truncate_log` removes the copies in the WAL and in memory.
 //!
-//! This is SQLite's "unix" with another `xOpen`, and with another `xWrite` for the token's file. The log's pages are
-//! not blanked, because they have checksums: see [`frames`]. Temporary files are refused, because they would hold
-//! copies of pages. `temp_store = MEMORY` keeps SQLite from asking for them.
+//! It is SQLite's "unix" VFS with a different `xOpen`, and a different `xWrite` for the database file. WAL pages are
+//! not zeroed, because they are checksummed: see [`frames`]. Temporary files are rejected, because they would hold
+//! copies of pages; `temp_store = MEMORY` stops SQLite from requesting them.
 //!
-//! When log and index are opened, [`index`] makes sure that all programs use the same two. [`descriptors`] keeps
-//! SQLite away from descriptors that the program has closed.
+//! [`index`] ensures that all processes open the same WAL and WAL index. [`descriptors`] stops SQLite from using
+//! descriptors that the application has closed.
 #![allow(unsafe_code)]
 
 mod common_log;
@@ -33,14 +33,14 @@ use strongroom_base::error::{Error, Result};
 const UNIX: &CStr = c"unix";
 const OURS: &CStr = c"strongroom";
 
-/// The most pages of a file. A page that is no page of a tree begins with a page number, and the first byte of any
-/// number up to this one is 0 or 1. So a page that begins with 2 or more is a page of a tree.
+/// Page limit for a file. A non-B-tree page starts with a page number, whose first byte is 0 or 1 up to this limit. Any
+/// page that starts with 2 or more is therefore a B-tree page.
 pub const MOST_PAGES: u32 = 0x01ff_ffff;
 
-/// SQLite's own methods for a token's file, and the same with our `xWrite`.
+/// SQLite's original I/O methods for a database file, and our overridden copy.
 static METHODS: OnceLock<(&'static ffi::sqlite3_io_methods, ffi::sqlite3_io_methods)> = OnceLock::new();
 
-/// The name under which this is registered with SQLite.
+/// Registers this VFS with SQLite if necessary, and returns its name.
 pub fn name() -> Result<&'static CStr> {
     static REGISTERED: OnceLock<bool> = OnceLock::new();
     if *REGISTERED.get_or_init(register) {
@@ -50,10 +50,10 @@ pub fn name() -> Result<&'static CStr> {
 }
 
 fn register() -> bool {
-    // SAFETY: an option and its value, a number. SQLite then counts no memory, which takes a lock for each allocation.
-    // It refuses this without harm if it runs already.
+    // SAFETY: this option takes one integer. It disables memory statistics, which take a lock on each allocation. If
+    // SQLite is already initialised, the call fails harmlessly.
     unsafe { ffi::sqlite3_config(ffi::SQLITE_CONFIG_MEMSTATUS, 0 as c_int) };
-    // SAFETY: `find` gives a structure that SQLite keeps for ever, or null.
+    // SAFETY: `sqlite3_vfs_find` returns null or a structure that is never freed.
     let Some(unix) = (unsafe { ffi::sqlite3_vfs_find(UNIX.as_ptr()).as_ref() }) else { return false };
     // SAFETY: as above.
     let hooked = unsafe {
@@ -65,11 +65,12 @@ fn register() -> bool {
     }
     let size = unix.szOsFile + frames::room(unix.szOsFile);
     let ours = ffi::sqlite3_vfs { zName: OURS.as_ptr(), szOsFile: size, xOpen: Some(open), ..*unix };
-    // SAFETY: name and structure live for ever; SQLite alone changes it from here on (`pNext`).
+    // SAFETY: the name and the structure are never freed, and from here on only SQLite modifies the structure
+    // (`pNext`).
     unsafe { ffi::sqlite3_vfs_register(Box::leak(Box::new(ours)), 0) == ffi::SQLITE_OK }
 }
 
-/// `xOpen`: SQLite's own, and then our `xWrite` for the token's file.
+/// `xOpen`: calls SQLite's implementation, then installs our I/O methods on database and WAL files.
 unsafe extern "C" fn open(
     _: *mut ffi::sqlite3_vfs,
     path: ffi::sqlite3_filename,
@@ -77,9 +78,9 @@ unsafe extern "C" fn open(
     flags: c_int,
     flags_out: *mut c_int,
 ) -> c_int {
-    // SAFETY: SQLite calls with a file of the size that its "unix" asks for, and arguments as that takes
-    // them. What a file can do is told by a constant of SQLite's, the same for all token files; a copy of
-    // it is as good, since "unix" does not look at the address.
+    // SAFETY: SQLite passes a file structure large enough for the "unix" VFS, and arguments that are valid for it. The
+    // method table is a SQLite constant, the same for all token files. A copy works equally well, because "unix" does
+    // not depend on its address.
     unsafe {
         (*file).pMethods = std::ptr::null();
         let unix = ffi::sqlite3_vfs_find(UNIX.as_ptr());
@@ -90,7 +91,7 @@ unsafe extern "C" fn open(
         if flags & ffi::SQLITE_OPEN_WAL != 0 && !index::may_open_log(path) {
             return ffi::SQLITE_CANTOPEN;
         }
-        // A connection that only reads creates no log.
+        // A read-only connection must not create a WAL.
         let reads = flags & ffi::SQLITE_OPEN_WAL != 0
             && ffi::sqlite3_uri_boolean(path, c"readonly_shm".as_ptr(), 0) != 0;
         let flags = if reads { flags & !ffi::SQLITE_OPEN_CREATE } else { flags };
@@ -119,7 +120,7 @@ unsafe extern "C" fn write(
 ) -> c_int {
     let theirs = METHODS.get().and_then(|(theirs, _)| theirs.xWrite);
     let (Some(write), Ok(size)) = (theirs, usize::try_from(length)) else { return ffi::SQLITE_IOERR_WRITE };
-    // SAFETY: SQLite gives `length` bytes to be read; its own `xWrite` reads as many of what it is given.
+    // SAFETY: SQLite passes `length` readable bytes, and the original `xWrite` reads that many from either buffer.
     unsafe {
         match blanked(std::slice::from_raw_parts(bytes.cast(), size), at == 0) {
             Some(page) => write(file, page.as_ptr().cast(), length, at),
@@ -130,25 +131,26 @@ unsafe extern "C" fn write(
 
 /// `xSync` of the token's file.
 unsafe extern "C" fn sync(file: *mut ffi::sqlite3_file, _: c_int) -> c_int {
-    // SAFETY: an open file of SQLite's.
+    // SAFETY: SQLite passes an open file.
     unsafe { sync_data(file) }
 }
 
-/// Waits until a file's bytes are on the disk. SQLite's own `xSync` also waits for the file's times, unless SQLite was
-/// compiled for this system alone.
+/// Syncs a file's data with `fdatasync`. SQLite's own `xSync` also syncs timestamps, unless SQLite was compiled
+/// specifically for this platform.
 ///
 /// # Safety
-/// A file that SQLite's "unix" opened.
+/// `file` must have been opened by SQLite's "unix" VFS.
 unsafe fn sync_data(file: *mut ffi::sqlite3_file) -> c_int {
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     let number = unsafe { index::descriptor(file) };
-    // Checked afterwards, so that no lock is held while the disk works. Syncing a file of the program's harms nobody.
-    // SAFETY: only a number.
+    // The descriptor is validated afterwards, so that no lock is held during disk I/O. Syncing an application's file by
+    // mistake is harmless.
+    // SAFETY: the call takes no pointers.
     let synced = unsafe { libc::fdatasync(number) } == 0;
     if synced && descriptors::is_intact(number) { ffi::SQLITE_OK } else { ffi::SQLITE_IOERR_FSYNC }
 }
 
-/// The page with its gap blanked; `None` if it is no page of a tree.
+/// Returns a copy of a B-tree page with its unused gap zeroed, or `None` for any other page.
 fn blanked(page: &[u8], first: bool) -> Option<Vec<u8>> {
     let gap = gap(page, first)?;
     let mut page = page.to_vec();
@@ -156,9 +158,9 @@ fn blanked(page: &[u8], first: bool) -> Option<Vec<u8>> {
     Some(page)
 }
 
-/// The gap between the cell pointers and the cells of a page of a tree (SQLite's file format, 1.6).
+/// Returns the gap between the cell pointers and the cell content of a B-tree page (SQLite file format, 1.6).
 fn gap(page: &[u8], first: bool) -> Option<Range<usize>> {
-    // The file's own header.
+    // The first page starts with the 100-byte database header.
     let head = if first { 100 } else { 0 };
     let number = |at: usize| Some(usize::from(u16::from_be_bytes([*page.get(at)?, *page.get(at + 1)?])));
     let pointers = match page.get(head)? {
@@ -175,7 +177,7 @@ fn gap(page: &[u8], first: bool) -> Option<Range<usize>> {
 mod tests {
     use super::*;
 
-    /// A page of 512 bytes of nothing but 7, with a kind, cells and the start of their content.
+    /// Builds a 512-byte page filled with 7s, with the given page type, cell count and content offset.
     fn page(head: usize, kind: u8, cells: u16, content: u16) -> Vec<u8> {
         let mut page = vec![7; 512];
         page[head] = kind;
@@ -202,8 +204,8 @@ mod tests {
 
     #[test]
     fn other_pages_and_damaged_ones_are_left_alone() {
-        // Pages that begin with a page number, also the greatest one. Then gaps that start after their end, or end
-        // after the page.
+        // First, pages that start with a page number, including the highest. Then gaps that start after their end, or
+        // extend past the page.
         for kind in [0, 1, 3, 14] {
             assert_eq!(blanked(&page(0, kind, 3, 300), false), None);
         }

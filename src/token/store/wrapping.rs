@@ -1,11 +1,11 @@
-//! Wrappings of the file key, in the rows `seal-N` of `meta`. A provider's key opens each of them, like the key slots
-//! of a LUKS volume. The token's secrets (`ring`) are encrypted under the file key.
+//! Key slots: copies of the file key, each wrapped under one seal provider's key, as in a LUKS volume. They are stored
+//! in the `seal-N` rows of `meta`. The token's key ring (`ring`) is encrypted under the file key.
 //!
-//! A row has 134 bytes, numbers little-endian: version (1 byte, now 2), provider (1 byte), number u32, the number of
-//! the wrapping that it is to replace u32 (or 0), seconds since 1970 u64, salt 16, Argon2id KiB u32 and passes u32,
-//! nonce 12, the file key under AES-256-GCM (48; associated data: the token's id and all bytes before the nonce),
-//! HMAC-SHA-256 under a key derived from the file key (32). With the HMAC, a process that opened the token by one
-//! wrapping can check that nobody altered or forged another.
+//! A row has 134 bytes, with little-endian integers: version (1 byte, currently 2), provider (1 byte), slot number
+//! (u32), number of the slot that it replaces (u32, or 0), creation time in Unix seconds (u64), salt (16), Argon2id KiB
+//! (u32) and passes (u32), nonce (12), the file key under AES-256-GCM (48; associated data: the token id and all bytes
+//! before the nonce), and HMAC-SHA-256 under a key derived from the file key (32). The HMAC lets a process that opened
+//! one slot detect tampering with, or forgery of, any other.
 
 use super::connection::{meta, sql};
 use super::provider::{self, Provider};
@@ -19,21 +19,21 @@ use strongroom_crypto::{Secret, random};
 use strongroom_model::config::{SealConfig, SlotConfig};
 
 const VERSION: u8 = 2;
-/// Where the nonce begins, and the HMAC.
+/// Byte offsets of the nonce and the HMAC in a row.
 const NONCE_AT: usize = 42;
 const MAC_AT: usize = 102;
 const MEMORY_KIB: u32 = 65536;
 const PASSES: u32 = 3;
-/// How often the rows and the key are read again while somebody exchanges both.
+/// Attempt limit for rereading the rows and the key while a rotation is changing both.
 const ATTEMPTS: usize = 20;
 
-/// A provider's key, and how it is made, for a wrapping that is to be written.
+/// A derived wrapping key with its KDF parameters, ready to be written as a key slot.
 pub struct Wrapping {
     key: Secret,
     terms: Terms,
 }
 
-/// What a wrapping key is made with, besides the material.
+/// The KDF parameters for deriving a wrapping key from key material.
 #[derive(Clone, Copy)]
 struct Terms {
     provider: Provider,
@@ -42,7 +42,7 @@ struct Terms {
     passes: u32,
 }
 
-/// A row as it lies in the file.
+/// A key slot as stored in the file.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Row {
     pub number: u32,
@@ -50,17 +50,17 @@ pub struct Row {
     bytes: Vec<u8>,
 }
 
-/// The clear fields of a valid row.
+/// The plaintext fields of a valid key slot.
 pub struct Said {
     pub provider: Provider,
-    /// Seconds since 1970.
+    /// Creation time in Unix seconds.
     pub made: u64,
-    /// The number of the wrapping that it is to replace, or 0.
+    /// The number of the slot that this one replaces, or 0.
     pub replaces: u32,
     terms: Terms,
 }
 
-/// An open wrapping.
+/// An unlocked key slot: the file key, with the row and key material that yielded it.
 pub struct Opened {
     seal: Secret,
     pub(super) row: Row,
@@ -74,12 +74,13 @@ impl Opened {
 }
 
 impl Wrapping {
-    /// A wrapping with a new salt, under the configured key or passphrase. Makes a missing key file.
+    /// Derives a wrapping key from the configured key or passphrase, with a new salt. Creates the key file if it is
+    /// missing.
     pub fn fresh(config: &SealConfig) -> Result<Wrapping> {
         Wrapping::under(Provider::of(config), &provider::material_or_new(config)?)
     }
 
-    /// A wrapping with a new salt, under this material.
+    /// Derives a wrapping key from `material`, with a new salt.
     pub fn under(provider: Provider, material: &Secret) -> Result<Wrapping> {
         let mut salt = [0; 16];
         random::fill(&mut salt)?;
@@ -95,7 +96,7 @@ impl Wrapping {
         self.terms.provider
     }
 
-    /// The bytes of the row, which wraps the file key of `keys`.
+    /// Encodes a row that wraps the file key of `keys`.
     fn wrap(&self, keys: &Keys, number: u32, replaces: u32) -> Result<Vec<u8>> {
         let made = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
         let mut row = vec![VERSION, self.terms.provider as u8];
@@ -126,7 +127,7 @@ impl Wrapping {
 }
 
 impl Row {
-    /// The clear fields; `None` if the row is damaged or of a newer version.
+    /// Parses the plaintext fields. Returns `None` if the row is corrupt or of a newer version.
     pub fn fields(&self) -> Option<Said> {
         if self.bytes.len() != MAC_AT + 32 || self.bytes[0] != VERSION {
             return None;
@@ -137,7 +138,7 @@ impl Row {
             memory_kib: self.u32_at(34)?,
             passes: self.u32_at(38)?,
         };
-        // The costs of Argon2id are limited, so that nobody can fill this host's memory by editing the file.
+        // Bound the Argon2id costs, so that a tampered file cannot exhaust this host's memory.
         let cheap = match terms.provider {
             Provider::Key => true,
             Provider::Passphrase => {
@@ -149,7 +150,8 @@ impl Row {
         (self.u32_at(2)? == self.number && cheap).then_some(said)
     }
 
-    /// Whether this row is to replace one of `rows`: its exchange is in progress, or was broken off.
+    /// Returns whether this slot is meant to replace one of `rows`, meaning that its rotation is in progress or was
+    /// interrupted.
     pub fn is_successor(&self, rows: &[Row]) -> bool {
         let replaces = self.fields().map_or(0, |said| said.replaces);
         replaces != 0 && rows.iter().any(|row| row.number == replaces)
@@ -163,13 +165,13 @@ impl Row {
         self.bytes.get(at..at + 8)?.try_into().map(u64::from_le_bytes).ok()
     }
 
-    /// Whether the row is valid and nobody has altered it.
+    /// Returns whether the row is well-formed and its HMAC is valid.
     pub fn intact(&self, keys: &Keys) -> bool {
         let is_whole = |(row, mac): (&[u8], &[u8; 32])| Hmac::sha256(&keys.wrappings, &[row]) == *mac;
         self.fields().is_some() && self.bytes.split_last_chunk().is_some_and(is_whole)
     }
 
-    /// The file key, if this material opens the row.
+    /// Unwraps the file key. Returns `None` if `material` is not the right key.
     fn open(&self, said: &Said, token: Id, material: &Secret) -> Result<Option<Secret>> {
         let Terms { provider, salt, memory_kib, passes } = said.terms;
         let key = provider.stretch(material, &salt, memory_kib, passes)?;
@@ -201,7 +203,7 @@ pub fn rows(connection: &Connection) -> Result<Vec<Row>> {
     let mut rows = Vec::new();
     while let Some(row) = found.next().map_err(sql)? {
         let name: String = row.get(0).map_err(sql)?;
-        // A row whose name has no valid number gets 0, which no valid row has.
+        // A row with an unparsable name gets number 0, which no valid slot has.
         let number = name["seal-".len()..].parse().unwrap_or(0);
         rows.push(Row { number, name, bytes: row.get(1).map_err(sql)? });
     }
@@ -209,7 +211,7 @@ pub fn rows(connection: &Connection) -> Result<Vec<Row>> {
     Ok(rows)
 }
 
-/// The rows in the file, and the configured key or passphrase.
+/// A snapshot of the key slots and the configured key material.
 #[derive(PartialEq, Eq)]
 struct Seen {
     rows: Vec<Row>,
@@ -219,8 +221,8 @@ struct Seen {
 }
 
 impl Seen {
-    /// Tries the rows one after the other. One that cannot be tried does not keep the others from opening: there may be
-    /// no memory for its Argon2id, for example.
+    /// Tries each slot in turn. An error on one slot, such as running out of memory for Argon2id, does not stop the
+    /// others from being tried.
     fn open(&self, provider: Provider, token: Id) -> Result<Option<(Secret, Row)>> {
         let mut failed = None;
         let materials = std::iter::once(&self.material).chain(&self.undecoded);
@@ -241,8 +243,8 @@ fn missing() -> Error {
     Error::DeviceError.because("the token file has no seal row")
 }
 
-/// The wrapping that the configured key or passphrase opens, if there is one. `TokenNotRecognized` if the key or
-/// passphrase is missing or invalid. `rows` reads the rows as they are now.
+/// Unlocks the slot that the configured key or passphrase opens, if any. `rows` reads the current slots. Returns
+/// `TokenNotRecognized` if the key or passphrase is missing or invalid.
 pub fn find(rows: impl Fn() -> Result<Vec<Row>>, token: Id, config: &SealConfig) -> Result<Option<Opened>> {
     let read = || {
         let (rows, material) = (rows()?, provider::material(config)?);
@@ -253,7 +255,7 @@ pub fn find(rows: impl Fn() -> Result<Vec<Row>>, token: Id, config: &SealConfig)
         if let Some((seal, row)) = seen.open(Provider::of(config), token)? {
             return Ok(Some(Opened { seal, row, material: seen.material }));
         }
-        // The key and the token's file are read one after the other, and somebody may be exchanging both just now.
+        // The key and the slots are not read atomically, and a rotation may be changing both.
         let now = read()?;
         if now == seen {
             break;
@@ -263,7 +265,7 @@ pub fn find(rows: impl Fn() -> Result<Vec<Row>>, token: Id, config: &SealConfig)
     Ok(None)
 }
 
-/// The keys of an open file: `TokenNotRecognized` with the reason in the log.
+/// Unwraps the file key and loads the token's keys. On failure, logs the reason and returns `TokenNotRecognized`.
 pub fn unseal(connection: &Connection, config: &SlotConfig) -> Result<Keys> {
     let token = Id::from_bytes(&meta(connection, "token")?.ok_or_else(missing)?)?;
     let present = rows(connection)?;
@@ -312,7 +314,7 @@ fn why_not(rows: &[Row], config: &SlotConfig) -> Error {
     })
 }
 
-/// One sentence for each row that was altered.
+/// Returns one message for each key slot that was tampered with.
 pub fn faults(connection: &Connection, keys: &Keys) -> Result<Vec<String>> {
     let altered = rows(connection)?.into_iter().filter(|row| !row.intact(keys));
     Ok(altered.map(|row| format!("seal {} was altered", row.number)).collect())

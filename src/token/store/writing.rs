@@ -1,8 +1,8 @@
-//! Changes to the file, made one after the other and committed together.
+//! Group commit: writes run one at a time, and concurrent ones share a commit.
 //!
-//! A commit waits for the disk, much longer than its change takes. So a thread that changes something while others wait
-//! for their turn leaves the transaction open, and the next thread adds its change. The last one commits for all. Each
-//! thread returns only after this commit. So no change is seen by others, or reported as done, before it is on disk.
+//! Syncing a commit takes much longer than the write itself. So a thread that finishes its write while others are
+//! queued leaves the transaction open, and the next thread adds to it. The last one commits for all. Every thread
+//! returns only after that commit, so no write is visible or acknowledged before it is on disk.
 
 use super::connection::{self, GATE, sql};
 use super::{Change, Commit, NO_TRACES, OTHERS, OURS, READERS, Store, Sum, busy, change, vfs};
@@ -13,16 +13,16 @@ use std::time::Duration;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::{MutexGuard, locked};
 
-/// The most changes in one commit.
+/// Maximum number of writes in one commit.
 const TOGETHER: u32 = 64;
 
-/// The connection that writes.
+/// The write connection and its uncommitted group.
 pub struct Writer {
     pub connection: Connection,
     open: Option<Group>,
 }
 
-/// Changes in the open transaction, which are still to be committed.
+/// The writes in the open transaction, which are waiting to be committed.
 struct Group {
     members: u32,
     /// The root of the state digest before the first change and after the last.
@@ -38,21 +38,21 @@ struct End {
     known: Condvar,
 }
 
-/// One change of a group.
+/// One write that has been applied to a group, and may not be committed yet.
 struct Changed<T> {
     result: T,
     done: change::Done,
     end: Arc<End>,
 }
 
-/// A change in progress. It is undone at the end of this value unless `kept` is set.
+/// Guard for a write in progress. Rolls it back on drop unless `kept` is set.
 struct Step<'a> {
     writer: &'a mut Writer,
     kept: bool,
 }
 
-/// A thread's turn to write. At its end the open transaction is committed, unless another thread waits for its turn and
-/// will do that.
+/// A thread's exclusive access to the writer. Dropping it commits the open transaction, unless a queued thread will do
+/// so.
 struct Turn<'a> {
     store: &'a Store,
     slot: MutexGuard<'a, Option<Writer>>,
@@ -80,8 +80,8 @@ impl Writer {
         self.connection.prepare_cached(command)?.execute([]).map(drop)
     }
 
-    /// Makes a change in the open group, or as the first of a new one. If it fails it changes nothing, and the other
-    /// changes of the group stay.
+    /// Applies a write to the open group, or starts a new group. A failed write is rolled back without affecting the
+    /// others in the group.
     fn change<T>(
         &mut self,
         work: impl FnOnce(&Connection) -> Result<(T, change::Done)>,
@@ -112,7 +112,7 @@ impl Drop for Step<'_> {
         if self.writer.open.is_none() {
             let _ = self.writer.run("ROLLBACK");
         } else if self.writer.run("ROLLBACK TO one").and_then(|()| self.writer.run("RELEASE one")).is_err() {
-            // When there is no room for a transaction, SQLite ends all of it by itself, with every change of the group.
+            // On a full disk SQLite rolls back the whole transaction, including the group's other writes.
             let _ = self.writer.run("ROLLBACK");
             if let Some(group) = self.writer.open.take() {
                 group.end.tell(Err(Error::DeviceMemory));
@@ -168,13 +168,14 @@ impl Drop for Turn<'_> {
 }
 
 impl Store {
-    /// One transaction: everything `work` did is durable on Ok, nothing of it happened on Err. `TokenWriteProtected`
-    /// when read-only, `DeviceMemory` when the disk is full, `DeviceRemoved` when the file was removed or replaced.
+    /// Runs `f` in one transaction, which is durable on `Ok` and has no effect on `Err`. Returns `TokenWriteProtected`
+    /// if the store is read-only, `DeviceMemory` if the disk is full, and `DeviceRemoved` if the file was removed or
+    /// replaced.
     pub fn write<T>(&self, work: impl FnOnce(&mut Change<'_>) -> Result<T>) -> Result<T> {
         self.write_as(Commit::Durable, work).map(|(result, _)| result)
     }
 
-    /// As `write`, with a commit of either kind. Also tells what the change did.
+    /// Like `write`, with a choice of durability. Also returns the write's side effects.
     pub fn write_as<T>(
         &self,
         commit: Commit,
@@ -212,7 +213,7 @@ impl Store {
         work: impl FnOnce(&Connection) -> Result<(T, change::Done)>,
     ) -> Result<Changed<T>> {
         let mut turn = Turn { store: self, slot: self.writer.lock() };
-        // Other threads have changes in the open transaction, which need a commit that waits for the disk.
+        // Other threads' writes in the open transaction need a synced commit.
         turn.commit();
         let writer = turn.writer()?;
         connection::wait_for_disk(&writer.connection, false)?;
@@ -221,14 +222,14 @@ impl Store {
         turn.commit();
         let connection = &turn.writer()?.connection;
         if let Err(error) = connection::wait_for_disk(connection, true) {
-            // The next write opens a new connection, whose commits wait for the disk.
+            // The next write opens a new connection, which syncs its commits.
             drop(turn.slot.take());
             return Err(error);
         }
         let changed = changed?;
         changed.end.wait()?;
         if changed.done.entered {
-            // Somebody may have read the new lines of the audit log, so a loss of power must not undo them.
+            // The new audit entries may already have been read, so they must survive a power failure.
             connection::sync_log(connection)?;
         }
         Ok(changed)
@@ -247,15 +248,15 @@ impl Store {
         self.save_change(connection);
     }
 
-    /// Sets whether more commits of [`Commit::InOrder`] follow at once. Then SQLite's log may become longer, and is
-    /// moved into the file less often.
+    /// Declares whether more [`Commit::InOrder`] commits follow immediately. If so, the WAL may grow larger and is
+    /// checkpointed less often.
     pub fn expect_more(&self, many: bool) {
         self.many.store(many, Ordering::Relaxed);
     }
 
-    /// Clears removed data from SQLite's log, where it had to stay while somebody was reading. If this process removed
-    /// it, waits up to `wait` for readers. When there is nothing to clear, this costs one load and one check that the
-    /// log still has its name.
+    /// Purges deleted data that had to stay in the WAL while readers were active. If this process deleted it, waits up
+    /// to `wait` for readers. With nothing to purge, this costs one atomic load and a check that the WAL has not been
+    /// unlinked.
     pub fn tidy(&self, wait: Duration) {
         self.keep_log();
         if self.traces.load(Ordering::Relaxed) == NO_TRACES {

@@ -1,12 +1,11 @@
-//! All programs that have a token's file open use one log and one index.
+//! Ensures that all processes with a token file open use the same WAL and WAL index.
 //!
-//! SQLite finds them by name: `-wal` and `-shm` behind the name of the file. The names may lead two programs to
-//! different files: somebody removed one under a running program, or the file has a second name. Then each program
-//! writes what the other never sees.
+//! SQLite finds both by appending `-wal` and `-shm` to the database path. Two processes can end up with different files
+//! if one was deleted while in use, or if the database has a second name. Neither would then see the other's writes.
 //!
-//! So a process that opens the file first looks which pair of log and index the others use ([`marks`]). If the names do
-//! not lead to this pair any more, it opens the pair through a process that still has it open, and all go on together.
-//! Where that is impossible, it gets an error and does not open the file.
+//! So before opening them, a process checks which *pair* of WAL and index the others use ([`marks`]). If the paths no
+//! longer refer to that pair, it opens the pair through /proc from a process that still has it open. If that is
+//! impossible, opening the token fails.
 
 use super::marks::{self, Mark};
 use super::{descriptors, index};
@@ -22,16 +21,16 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use strongroom_base::lock::locked;
 
-/// A log and its index.
+/// The file ids of a WAL and its index.
 type Pair = [FileId; 2];
 type Names = [PathBuf; 2];
-/// The pair to use, and where to open it if its names do not lead there.
+/// The pair to use, and alternative paths to it if its normal paths no longer refer to it.
 type Found = (Option<Pair>, Option<Names>);
 
 /// What SQLite adds to the name of the file.
 const SUFFIXES: [&str; 2] = ["-wal", "-shm"];
 
-/// How long a service that is not dumpable has to give up a removed pair, and how often that is checked.
+/// How long to wait for a non-dumpable service to release a deleted pair, and how often to poll.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -44,17 +43,17 @@ struct User {
     file: FileId,
     descriptor: RawFd,
     token: PathBuf,
-    /// The names under which the connection looks for log and index.
+    /// The normal paths of the WAL and WAL index.
     names: Names,
-    /// The log and index that the connection uses. `None` until both are open, unless others use a pair already.
+    /// The WAL and index in use. `None` until both are open, unless another connection already uses a pair.
     pair: Option<Pair>,
-    /// The paths by which the pair is opened while `names` do not lead to it.
+    /// Alternative paths to the pair, for when `paths` no longer refer to it.
     elsewhere: Option<Names>,
 }
 
 static USERS: Mutex<Vec<User>> = Mutex::new(Vec::new());
 
-/// The connections, without those whose descriptors were revoked: they use no pair any more.
+/// Locks the connection list, dropping connections whose descriptors were revoked.
 fn users() -> MutexGuard<'static, Vec<User>> {
     let mut users = locked(&USERS);
     let generation = descriptors::generation();
@@ -62,10 +61,11 @@ fn users() -> MutexGuard<'static, Vec<User>> {
     users
 }
 
-/// Why a file is not opened. The number is that of the process that has it open; 0 for one of another container.
+/// Why a token file cannot be opened. Holds the PID of the process that has it open, or 0 if that is in another
+/// container.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// Log or index were removed, and cannot be reached through this process.
+    /// The WAL or its index was deleted, and cannot be reached through that process.
     Removed(i32),
     /// The file is open under another name, or on another host.
     OtherName(i32),
@@ -77,8 +77,8 @@ impl Refusal {
     }
 }
 
-/// Called before a connection opens its log, and with it the index: finds out which pair to use. The connection has
-/// SQLite's shared lock on the file by now, so no process that ends can remove the pair.
+/// Determines which pair to use, before a connection opens its WAL and index. The connection already holds SQLite's
+/// shared lock on the database, so an exiting process cannot delete the pair.
 pub fn begin(connection: usize, file: RawFd, log: &Path) -> Result<(), Refusal> {
     let Some(name) = log.as_os_str().as_bytes().strip_suffix(SUFFIXES[0].as_bytes()) else { return Ok(()) };
     let Some(id) = index::identity(file) else { return Ok(()) };
@@ -86,7 +86,7 @@ pub fn begin(connection: usize, file: RawFd, log: &Path) -> Result<(), Refusal> 
     let names = names_of(&token);
     let mut users = users();
     users.retain(|user| user.connection != connection);
-    // A process does not see its own marks.
+    // `F_GETLK` does not report this process's own locks, so check the list first.
     let (pair, elsewhere) = match users.iter().find(|user| user.file == id && user.pair.is_some()) {
         Some(user) => pair_of_this_process(user, &names)?,
         None => await_pair_of_others(file, &token, &names)?,
@@ -122,8 +122,8 @@ fn await_pair_of_others(file: RawFd, token: &Path, names: &Names) -> Result<Foun
     }
 }
 
-/// The pair that other processes use. If nobody uses the file, there is none: then log and index are the files that
-/// their names lead to.
+/// Returns the pair that other processes use. If there are none, returns no pair, and the files at the normal paths are
+/// used.
 fn pair_of_others(file: RawFd, token: &Path, names: &Names) -> Result<Found, Refusal> {
     let Some(theirs) = marks::of_others(file, None) else { return Ok((None, None)) };
     let is_theirs = |pair: Pair| mark_of(pair, names).has_pair_of(theirs.0);
@@ -132,7 +132,7 @@ fn pair_of_others(file: RawFd, token: &Path, names: &Names) -> Result<Found, Ref
     }
     match Refusal::of(mark_of(Pair::default(), names), theirs) {
         Refusal::Removed(process) if process > 0 => {
-            // This one may hide its descriptors, as a service does, while another one does not.
+            // That process may hide its descriptors, as the service does, so try the others too.
             let open = |process: u32| open_in(&process.to_string(), is_theirs);
             let found = open(process.unsigned_abs()).or_else(|| users_of(token).into_iter().find_map(open));
             found.ok_or(Refusal::Removed(process))
@@ -141,8 +141,8 @@ fn pair_of_others(file: RawFd, token: &Path, names: &Names) -> Result<Found, Ref
     }
 }
 
-/// Called when a connection has opened the index, and before it reads it. Shows other processes which pair is in use
-/// here, and checks once more that none of them came with another pair meanwhile.
+/// Advertises this connection's pair to other processes, and checks again that none has meanwhile opened a different
+/// pair. Called after the WAL index is opened and before it is read.
 pub fn join(connection: usize, file: RawFd) -> Result<(), Refusal> {
     let mut users = users();
     let Some(user) = users.iter_mut().find(|user| user.connection == connection) else { return Ok(()) };
@@ -160,42 +160,44 @@ pub fn join(connection: usize, file: RawFd) -> Result<(), Refusal> {
     }
 }
 
-/// Called when a connection has closed log and index.
+/// Unregisters a connection that has closed its WAL and index.
 pub fn end(connection: usize) {
     users().retain(|user| user.connection != connection);
 }
 
-/// The path to open when SQLite asks for a file of this name; `None` if the name itself is right.
+/// Returns the path to open instead of `name`, or `None` if `name` is correct.
 pub fn elsewhere(name: &Path) -> Option<PathBuf> {
     let users = users();
     let place = |user: &User| {
         let at = user.names.iter().position(|known| known == name)?;
         user.elsewhere.as_ref().map(|places| places[at].clone())
     };
-    // The last connection that began with this name opens its files now. If another one does, it wants the same files.
+    // The most recently registered connection with this path is the one opening its files. Any other would need the
+    // same files.
     users.iter().rev().find(|user| user.names.iter().any(|known| known == name)).and_then(place)
 }
 
-/// The log that this process uses with a file, if the log's name does not lead to it any more. Answers this name, and a
-/// path at which the log can be read. Usually this costs one look at the name. `None` also if the token's file itself
-/// is gone from its place: its log is then still beside it.
+/// If this process's WAL for `file` has been unlinked or replaced, returns its normal path and a path through which it
+/// can be read. Usually costs one `stat`. Returns `None` if the token file itself has moved, since its WAL is then
+/// still next to it.
 pub fn stray(file: FileId) -> Option<(PathBuf, PathBuf)> {
     let mut users = users();
     let user = users.iter_mut().find(|user| user.file == file && user.pair.is_some())?;
     let pair = user.pair?;
     match identity(&user.names[0]) {
         Ok(log) if log == pair[0] => return None,
-        // A process that has changed its user may not be able to look there.
+        // A process that has changed its uid may lack permission to check.
         Err(error) if error.kind() != ErrorKind::NotFound => return None,
         _ if identity(&user.token).ok() != Some(file) => return None,
         _ => {}
     }
-    // If the program closed a descriptor, the locks went with it, and another process was right to remove the log.
+    // If the application closed a descriptor, the locks were released, and another process deleted the WAL
+    // legitimately.
     descriptors::check_all();
     if user.generation != descriptors::generation() {
         return None;
     }
-    // This searches all descriptors of the process, so its result is kept.
+    // This scans all descriptors of the process, so the result is cached.
     let leads_there = |places: &Names| identity(&places[0]).is_ok_and(|log| log == pair[0]);
     if !user.elsewhere.as_ref().is_some_and(leads_there) {
         user.elsewhere = open_in("self", |found| found == pair)?.1;
@@ -203,8 +205,7 @@ pub fn stray(file: FileId) -> Option<(PathBuf, PathBuf)> {
     Some((user.names[0].clone(), user.elsewhere.as_ref()?[0].clone()))
 }
 
-/// Whether this process uses one of the `wanted` files with a log or an index that has lost its name, and no other process
-/// uses that file.
+/// Returns whether this process is the only user of a `wanted` file whose WAL or WAL index has been unlinked.
 pub fn is_removed_and_held_alone(wanted: impl Fn(FileId) -> bool) -> bool {
     let has_lost = |name: &PathBuf, file: FileId| {
         identity(name).map_or_else(|error| error.kind() == ErrorKind::NotFound, |now| now != file)
@@ -229,8 +230,8 @@ fn pair_of(names: &Names) -> Option<Pair> {
     Some([identity(&names[0]).ok()?, identity(&names[1]).ok()?])
 }
 
-/// The mark of a pair. It also has the place of the file: the folder itself, whatever path leads to it, and the name in
-/// it.
+/// Computes the marker lock for a pair. It also encodes the file's location: the directory's inode, which is
+/// independent of the path used, and the file name.
 fn mark_of(pair: Pair, names: &Names) -> Mark {
     let folder = names[0].parent().and_then(|folder| identity(folder).ok()).unwrap_or_default();
     let name = names[0].file_name().unwrap_or_default();
@@ -238,8 +239,8 @@ fn mark_of(pair: Pair, names: &Names) -> Mark {
     Mark::new(&[pair[0].0, pair[0].1, pair[1].0, pair[1].1], &place)
 }
 
-/// The log and the index that a process has open, with paths by which they can be opened again although no name leads
-/// there.
+/// Finds a `wanted` pair among a process's open descriptors, and returns it with /proc paths that work even after
+/// unlinking.
 fn open_in(process: &str, wanted: impl Fn(Pair) -> bool) -> Option<Found> {
     let mut open = SUFFIXES.map(|_| Vec::new());
     for entry in fs::read_dir(format!("/proc/{process}/fd")).ok()?.flatten() {

@@ -1,16 +1,16 @@
-//! Keeps SQLite away from descriptors that the program has closed, and whose numbers it may have reused.
+//! Stops SQLite from using file descriptors that the application has closed, and whose numbers it may have reused.
 //!
-//! A daemon that closes all its descriptors also closes the token's, and releases the POSIX locks of the process. SQLite
-//! would go on to lock, write, truncate and close whatever has those numbers now. So each of its system calls first
+//! A daemon that closes all its descriptors also closes the token's, which releases the process's POSIX locks. SQLite
+//! would then lock, write, truncate and close whichever files now have those numbers. So each of its system calls first
 //! checks that the descriptor is still the one that it opened.
 //!
-//! A descriptor is recognised by its file offset, which is set to a unique value: SQLite uses only `pread` and `pwrite`.
-//! Device and inode would not do. Another process removes a log that nobody has locked, and the next file that the
-//! program creates can get both its inode and its descriptor number.
+//! A descriptor is recognised by its file offset, which is set to a unique value; SQLite uses only `pread` and
+//! `pwrite`. Device and inode are not enough: another process may delete an unlocked WAL, and the application's next
+//! file can then get both its inode and its descriptor number.
 //!
-//! When one descriptor is lost, all are *revoked*, because connections share their locks. Those that are still ours are
-//! closed, and every later call with a revoked number fails without reaching the kernel. The store then closes these
-//! connections and opens new ones ([`is_revoked`]).
+//! When one descriptor is lost, all are *revoked*, because connections share their locks. Those still open are closed,
+//! and any later call on a revoked number fails without reaching the kernel. The store then reopens its connections
+//! ([`is_revoked`]).
 
 use super::index;
 use rusqlite::{Connection, ffi};
@@ -21,7 +21,7 @@ use std::path::Path;
 use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use strongroom_crypto::random;
 
-/// The lowest offset that marks a descriptor. All are below 2 GiB, which every file system allows.
+/// The lowest offset used to tag a descriptor. All tags are below 2 GiB, which every file system supports.
 const FIRST_OFFSET: i64 = 1 << 30;
 
 /// A regular file that SQLite has open.
@@ -29,7 +29,7 @@ struct Tracked {
     number: RawFd,
     /// The offset that identifies the open file; `None` once it is revoked.
     offset: Option<i64>,
-    /// A hash of the name of the token's file: the same for the file itself, its log and its index.
+    /// A hash of the token file's path, shared by the database, its WAL and its WAL index.
     token: u64,
 }
 
@@ -41,7 +41,7 @@ struct Table {
     generation: u32,
 }
 
-/// Held for reading during each system call, so that [`Table::revoke`] closes no descriptor that is in use.
+/// Read-locked during each system call, so that [`DescriptorTable::revoke`] cannot close a descriptor in use.
 static TABLE: RwLock<Table> = RwLock::new(Table { open: Vec::new(), opened: 0, generation: 0 });
 
 fn table() -> RwLockReadGuard<'static, Table> {
@@ -54,14 +54,15 @@ fn table_mut() -> RwLockWriteGuard<'static, Table> {
 
 impl Tracked {
     fn is_ours(&self) -> bool {
-        // SAFETY: only numbers. This reads the offset, and changes nothing even if the descriptor is the program's.
+        // SAFETY: the call takes no pointers. It only reads the offset, so it is harmless even on an application's
+        // descriptor.
         self.offset == Some(unsafe { libc::lseek(self.number, 0, libc::SEEK_CUR) })
     }
 
     /// Closes the descriptor if it is still ours.
     fn close(&mut self) {
         if self.is_ours() {
-            // SAFETY: SQLite opened it, and cannot reach it from now on.
+            // SAFETY: SQLite opened this descriptor, and can no longer use it.
             unsafe { libc::close(self.number) };
         }
         self.offset = None;
@@ -85,15 +86,16 @@ impl Table {
         self.generation = self.generation.wrapping_add(1);
     }
 
-    /// Occupies the free numbers that a new file must not get: those that SQLite still uses for revoked files, and
-    /// those of the standard streams. Moving the file afterwards would close it once, which releases its locks.
+    /// Temporarily occupies the free descriptor numbers that a new file must not get: those of revoked files that
+    /// SQLite still refers to, and those of the standard streams. Renumbering the file afterwards would need a `close`,
+    /// which releases its locks.
     fn reserve_numbers(&self) -> Vec<OwnedFd> {
         let open = || rustix::fs::open("/", OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok();
         let is_unfit = |number| number <= libc::STDERR_FILENO || self.find(number).is_some();
         std::iter::from_fn(open).take_while(|free| is_unfit(free.as_raw_fd())).collect()
     }
 
-    /// A new offset. It starts at random, so that it differs from those of another copy of this library.
+    /// Returns a new tag offset. The sequence starts at random, to differ from that of another copy of this library.
     fn next_offset(&mut self) -> i64 {
         if self.opened == 0 {
             let mut start = [0; 4];
@@ -105,7 +107,7 @@ impl Table {
     }
 }
 
-/// How often the descriptors were revoked. State that belongs to an earlier generation is void.
+/// Returns the number of revocations so far. State from an earlier generation is invalid.
 pub fn generation() -> u32 {
     table().generation
 }
@@ -120,12 +122,13 @@ pub fn revoke_all() {
     table_mut().revoke();
 }
 
-/// Whether SQLite may use this descriptor, as far as is known without a system call.
+/// Returns whether this descriptor is not known to be revoked. Makes no system call.
 pub fn is_live(number: RawFd) -> bool {
     table().find(number).is_none_or(|tracked| tracked.offset.is_some())
 }
 
-/// Whether this descriptor and all others of its token are still ours, and so the locks on them. Revokes them if not.
+/// Returns whether all descriptors of this descriptor's token, and hence their locks, are still valid. Revokes them
+/// otherwise.
 pub fn is_intact(number: RawFd) -> bool {
     let table = table();
     let Some(this) = table.find(number) else { return true };
@@ -144,7 +147,8 @@ pub fn is_intact(number: RawFd) -> bool {
 /// Whether the connection has lost its descriptors. It can then only be closed, which touches no file.
 pub fn is_revoked(connection: &Connection) -> bool {
     let mut file: *mut ffi::sqlite3_file = std::ptr::null_mut();
-    // SAFETY: an open connection, and room for the pointer to its file, which "unix" opened if it has methods.
+    // SAFETY: the connection is open, and `to` can hold the file pointer. A file with methods was opened by the "unix"
+    // VFS.
     unsafe {
         let to = (&raw mut file).cast();
         ffi::sqlite3_file_control(connection.handle(), std::ptr::null(), ffi::SQLITE_FCNTL_FILE_POINTER, to);
@@ -152,7 +156,7 @@ pub fn is_revoked(connection: &Connection) -> bool {
     }
 }
 
-/// Opens a file for SQLite by `open`, and tracks the descriptor. `name` is the name that SQLite asked for.
+/// Calls `open` on SQLite's behalf and tracks the new descriptor. `name` is the path that SQLite requested.
 pub fn track(name: &Path, open: impl FnOnce() -> RawFd) -> RawFd {
     let mut table = table_mut();
     table.revoke_if_lost();
@@ -164,15 +168,15 @@ pub fn track(name: &Path, open: impl FnOnce() -> RawFd) -> RawFd {
         return fail(error);
     }
     if table.find(number).is_some() {
-        // Another thread of the program freed this number just now.
+        // Another application thread has just closed this descriptor number.
         table.revoke();
-        // SAFETY: opened above, and given to nobody.
+        // SAFETY: the descriptor was opened above and has not been shared.
         unsafe { libc::close(number) };
         return fail(libc::EBADF);
     }
     let offset = table.next_offset();
-    // SQLite also opens folders and /dev/urandom, each for a moment.
-    // SAFETY: only numbers, and the descriptor was opened above.
+    // SQLite also briefly opens directories and /dev/urandom, which are not tracked.
+    // SAFETY: the call takes no pointers, and the descriptor was opened above.
     if is_regular(number) && unsafe { libc::lseek(number, offset, libc::SEEK_SET) } == offset {
         table.open.push(Tracked { number, offset: Some(offset), token: token_of(name) });
     }
@@ -196,14 +200,14 @@ fn errno() -> c_int {
     std::io::Error::last_os_error().raw_os_error().unwrap_or(libc::EIO)
 }
 
-/// The result of a system call that failed with this error.
+/// Sets `errno` and returns -1, like a failed system call.
 fn fail<T: From<i8>>(error: c_int) -> T {
     // SAFETY: the address of this thread's `errno`.
     unsafe { *libc::__errno_location() = error };
     T::from(-1)
 }
 
-/// Makes a system call with a descriptor of SQLite's, or fails with EBADF if that is not ours any more.
+/// Runs a system call on one of SQLite's descriptors, or fails with `EBADF` if the descriptor is no longer valid.
 pub fn guarded<T: From<i8>>(number: RawFd, call: impl FnOnce() -> T) -> T {
     guarded_in_generation(number, |_| call())
 }
@@ -224,7 +228,7 @@ fn guarded_in_generation<T: From<i8>>(number: RawFd, call: impl FnOnce(u32) -> T
 unsafe extern "C" fn close(number: c_int) -> c_int {
     let mut table = table_mut();
     let Some(at) = table.open.iter().position(|tracked| tracked.number == number) else {
-        // SAFETY: a descriptor that SQLite opened for a moment.
+        // SAFETY: an untracked descriptor that SQLite opened briefly.
         return unsafe { libc::close(number) };
     };
     if table.open[at].offset.is_some() && !table.open[at].is_ours() {
@@ -234,14 +238,14 @@ unsafe extern "C" fn close(number: c_int) -> c_int {
     0
 }
 
-/// SQLite shares locks, index and spare descriptors among all connections to one device and inode. A new connection must
-/// not share them with a revoked one that is still open, so each generation sees a device number of its own.
+/// Mixes the generation into the device number. SQLite shares locks, the WAL index and cached descriptors among all
+/// connections to one device and inode, and a new connection must not share them with a revoked one that is still open.
 fn separate(file: &mut libc::stat, generation: u32) {
     file.st_dev ^= u64::from(generation).rotate_right(16);
 }
 
 unsafe extern "C" fn fstat(number: c_int, file: *mut libc::stat) -> c_int {
-    // SAFETY: SQLite's own arguments. The structure is read only after it was written.
+    // SAFETY: SQLite's arguments are forwarded unchanged. The structure is read only after a successful call.
     guarded_in_generation(number, |generation| unsafe {
         let result = libc::fstat(number, file);
         if result == 0 {
@@ -262,9 +266,9 @@ unsafe extern "C" fn stat(path: *const c_char, file: *mut libc::stat) -> c_int {
     }
 }
 
-/// SQLite passes at most one more argument. On Linux it arrives where a fixed one would.
+/// `fcntl` is variadic, but SQLite passes at most one extra argument, which Linux ABIs pass like a fixed one.
 unsafe extern "C" fn fcntl(number: c_int, command: c_int, argument: *mut c_void) -> c_int {
-    // SAFETY: SQLite's own arguments.
+    // SAFETY: SQLite's arguments are forwarded unchanged.
     guarded(number, || unsafe { libc::fcntl(number, command, argument) })
 }
 
@@ -278,18 +282,18 @@ unsafe extern "C" fn mmap(
 ) -> *mut c_void {
     let mut mapped = libc::MAP_FAILED;
     guarded(number, || {
-        // SAFETY: SQLite's own arguments.
+        // SAFETY: SQLite's arguments are forwarded unchanged.
         mapped = unsafe { libc::mmap(at, length, protection, flags, number, offset) };
         0
     });
     mapped
 }
 
-/// System calls that take the descriptor first, and need nothing but the check.
+/// Defines wrappers for system calls that take a descriptor first and need only the validity check.
 macro_rules! guarded_calls {
     ($($name:ident($($argument:ident: $type:ty),*) -> $result:ty;)*) => {$(
         unsafe extern "C" fn $name(number: c_int, $($argument: $type),*) -> $result {
-            // SAFETY: SQLite's own arguments.
+            // SAFETY: SQLite's arguments are forwarded unchanged.
             guarded(number, || unsafe { libc::$name(number, $($argument),*) })
         }
     )*};
@@ -303,10 +307,11 @@ guarded_calls! {
     fchown(user: libc::uid_t, group: libc::gid_t) -> c_int;
 }
 
-/// Replaces the system calls of SQLite's "unix". `false` if SQLite refuses, or would move the file offset.
+/// Overrides the system calls of SQLite's "unix" VFS. Returns `false` if SQLite rejects that, or lacks `pwrite` and so
+/// would move the file offset.
 ///
 /// # Safety
-/// SQLite's own structure, before it has opened a file.
+/// `unix` must be SQLite's "unix" VFS, and must not have opened any file yet.
 pub unsafe fn install(unix: *mut ffi::sqlite3_vfs) -> bool {
     let calls: [(&CStr, *const ()); 12] = [
         (c"close", close as _),
@@ -322,7 +327,8 @@ pub unsafe fn install(unix: *mut ffi::sqlite3_vfs) -> bool {
         (c"fchmod", fchmod as _),
         (c"fchown", fchown as _),
     ];
-    // SAFETY: SQLite keeps each function as one without arguments, and calls it as the system call of that name.
+    // SAFETY: SQLite stores each pointer as a function without arguments, and casts it back to the named system call's
+    // signature.
     unsafe {
         let (Some(get), Some(set)) = ((*unix).xGetSystemCall, (*unix).xSetSystemCall) else { return false };
         let has = |name: &CStr| get(unix, name.as_ptr()).is_some();

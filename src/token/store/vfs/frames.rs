@@ -1,52 +1,52 @@
-//! Collects what SQLite writes into its log, so that the frames of a commit go to the kernel together.
+//! Buffers SQLite's WAL writes, so that the frames of a commit reach the kernel in one system call.
 //!
-//! SQLite writes each frame in two calls, its header and its page. A new key takes some 15 frames, and a fifth of
-//! SQLite's time was spent in these calls. Before the last frame of a commit is there, only the connection that wrote
-//! the frames reads them. So they are kept in memory until the last one comes, which its header shows, or until
-//! anything else is done with the log.
+//! SQLite writes each frame with two calls, one for the header and one for the page. Creating a key takes about 15
+//! frames, and these calls took a fifth of SQLite's time. Until the commit frame is written, only the writing
+//! connection reads the frames. They are therefore buffered until a header marks the commit frame, or until any other
+//! operation on the WAL.
 //!
-//! A connection that writes must have `cache_spill` off. Otherwise frames of a change that is undone would stay in
-//! memory, and later overwrite what somebody else wrote in their place.
+//! A write connection must have `cache_spill` off. Otherwise the frames of a rolled-back transaction would stay
+//! buffered, and later overwrite frames written by another connection.
 
 use rusqlite::ffi;
 use std::ffi::{c_int, c_void};
 use std::sync::OnceLock;
 
-/// The header of a frame (SQLite's file format, 4.1); the log's own is longer.
+/// Length of a frame header (SQLite file format, 4.1). The WAL's file header is longer.
 const HEADER: usize = 24;
-/// About this many bytes go to the kernel at once: "unix" takes less than 128 KiB.
+/// Flush threshold in bytes. The "unix" VFS accepts less than 128 KiB per write.
 const MOST: usize = 100 << 10;
 
-/// Frames that lie one after another in the log.
+/// Buffered frames that are contiguous in the WAL.
 #[derive(Default)]
 struct Frames {
     start: i64,
     bytes: Vec<u8>,
     /// Whether the frame that is being written ends a commit.
     last: bool,
-    /// Whether SQLite's own `xSync` has run. It also makes a new log's name last.
+    /// Whether the original `xSync` has run once. It also syncs the directory entry of a new WAL.
     synced: bool,
 }
 
-/// SQLite's own methods for a log.
+/// SQLite's original I/O methods for a WAL.
 static THEIRS: OnceLock<&'static ffi::sqlite3_io_methods> = OnceLock::new();
-/// SQLite's methods for a log, with ours in place of those that write frames: frames are kept in memory.
+/// The WAL I/O methods with our buffering overrides.
 static OURS: OnceLock<ffi::sqlite3_io_methods> = OnceLock::new();
-/// The size of SQLite's own part of a file's structure. The pointer to the frames is behind it.
+/// Offset of the buffer pointer in a file structure, directly after SQLite's part.
 static BEHIND: OnceLock<usize> = OnceLock::new();
 
-/// How many bytes the structure of a file needs besides SQLite's own part, which has `theirs`.
+/// Records the size of SQLite's file structure, and returns the number of extra bytes needed after it.
 pub fn room(theirs: c_int) -> c_int {
     BEHIND.get_or_init(|| usize::try_from(theirs).unwrap_or_default());
     size_of::<*mut Frames>() as c_int
 }
 
-/// From now on the frames of this log are kept in memory.
+/// Enables write buffering for a WAL file.
 ///
 /// # Safety
-/// A log that SQLite's "unix" opened, with [`room`] behind it.
+/// `file` must be a WAL opened by SQLite's "unix" VFS, followed by [`extra_file_size`] spare bytes.
 pub unsafe fn watch(file: *mut ffi::sqlite3_file) {
-    // SAFETY: the methods of an open file are a constant of SQLite's.
+    // SAFETY: the method table of an open file is a SQLite constant.
     unsafe {
         let theirs = THEIRS.get_or_init(|| &*(*file).pMethods);
         let ours = OURS.get_or_init(|| ffi::sqlite3_io_methods {
@@ -67,13 +67,13 @@ fn place(file: *mut ffi::sqlite3_file) -> *mut *mut Frames {
     file.cast::<u8>().wrapping_add(BEHIND.get().copied().unwrap_or_default()).cast()
 }
 
-/// Passes the kept frames to the kernel.
+/// Writes the buffered frames to the file.
 unsafe fn flush(file: *mut ffi::sqlite3_file, frames: &mut Frames) -> c_int {
     if frames.bytes.is_empty() {
         return ffi::SQLITE_OK;
     }
     let (start, length) = (frames.bytes.as_ptr().cast(), frames.bytes.len() as c_int);
-    // SAFETY: so many bytes, for SQLite's own method.
+    // SAFETY: `start` points to `length` readable bytes.
     let code = unsafe { pass(file, start, length, frames.start) };
     frames.bytes.clear();
     code
@@ -81,7 +81,7 @@ unsafe fn flush(file: *mut ffi::sqlite3_file, frames: &mut Frames) -> c_int {
 
 unsafe fn pass(file: *mut ffi::sqlite3_file, from: *const c_void, length: c_int, at: i64) -> c_int {
     match THEIRS.get().and_then(|theirs| theirs.xWrite) {
-        // SAFETY: the caller's promise: what SQLite would give it.
+        // SAFETY: the caller guarantees arguments that are valid for `xWrite`.
         Some(write) => unsafe { write(file, from, length, at) },
         None => ffi::SQLITE_IOERR_WRITE,
     }
@@ -93,7 +93,8 @@ unsafe extern "C" fn write(
     length: c_int,
     at: i64,
 ) -> c_int {
-    // SAFETY: a file that `watch` has seen, which SQLite uses from one thread at a time, and `length` bytes.
+    // SAFETY: `enable_buffering` initialised the file, SQLite uses it from one thread at a time, and `from` points to
+    // `length` bytes.
     let (frames, bytes) = unsafe {
         let count = usize::try_from(length).unwrap_or_default();
         (&mut **place(file), std::slice::from_raw_parts(from.cast::<u8>(), count))
@@ -113,7 +114,7 @@ unsafe extern "C" fn write(
     }
     frames.bytes.extend_from_slice(bytes);
     if let (HEADER, Some(size)) = (bytes.len(), bytes.get(4..8)) {
-        // The size of the file after the commit. It is 0 in all frames but the last one of a commit.
+        // This field is the database size after the commit. It is nonzero only in a commit's last frame.
         frames.last = size != [0; 4];
         return ffi::SQLITE_OK;
     }
@@ -122,7 +123,7 @@ unsafe extern "C" fn write(
     if enough { unsafe { flush(file, frames) } } else { ffi::SQLITE_OK }
 }
 
-/// Methods that first pass the kept frames to the kernel, and then call SQLite's own method.
+/// Defines methods that flush the buffer and then call SQLite's original method.
 macro_rules! after_flush {
     ($($name:ident = $theirs:ident($($argument:ident: $type:ty),*) or $broken:ident;)*) => {$(
         unsafe extern "C" fn $name(file: *mut ffi::sqlite3_file, $($argument: $type),*) -> c_int {
@@ -145,7 +146,7 @@ after_flush! {
     size = xFileSize(size: *mut i64) or SQLITE_IOERR_FSTAT;
 }
 
-/// Waits until the log's bytes are on the disk, and not for the file's times, too.
+/// `xSync`: syncs the WAL's data but not its timestamps.
 unsafe extern "C" fn sync(file: *mut ffi::sqlite3_file, flags: c_int) -> c_int {
     // SAFETY: as for `write`.
     unsafe {
@@ -160,9 +161,9 @@ unsafe extern "C" fn sync(file: *mut ffi::sqlite3_file, flags: c_int) -> c_int {
     }
 }
 
-/// Frames that are still kept are dropped: they belong to no commit.
+/// `xClose`: discards any buffered frames, which belong to no commit.
 unsafe extern "C" fn close(file: *mut ffi::sqlite3_file) -> c_int {
-    // SAFETY: made by `watch`, and SQLite closes a file once.
+    // SAFETY: the box was allocated by `enable_buffering`, and SQLite closes a file only once.
     unsafe {
         drop(Box::from_raw(place(file).read_unaligned()));
         THEIRS.get().and_then(|theirs| theirs.xClose).map_or(ffi::SQLITE_IOERR_CLOSE, |close| close(file))

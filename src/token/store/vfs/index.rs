@@ -1,4 +1,4 @@
-//! Opens a token's log and index for SQLite. [`common_log`] decides which two files these are.
+//! VFS hooks for opening and locking a token's WAL and WAL index. [`common_log`] decides which files to use.
 
 use super::METHODS;
 use super::common_log::{self, Refusal};
@@ -14,12 +14,12 @@ use strongroom_base::error::Error;
 
 type SystemOpen = unsafe extern "C" fn(*const c_char, c_int, c_int) -> c_int;
 
-/// Makes SQLite's "unix" open files by [`open_by_name`]. Gives whether SQLite accepts that.
+/// Makes SQLite's "unix" VFS open files through [`open_hook`]. Returns whether SQLite accepted the override.
 ///
 /// # Safety
-/// SQLite's own structure.
+/// `unix` must be SQLite's "unix" VFS.
 pub unsafe fn watch_names(unix: *mut ffi::sqlite3_vfs) -> bool {
-    // SAFETY: SQLite keeps the function as one without arguments, and calls it as what "open" is there.
+    // SAFETY: SQLite stores the pointer as a function without arguments, and casts it back to the signature of "open".
     unsafe {
         let open = std::mem::transmute::<SystemOpen, unsafe extern "C" fn()>(open_by_name);
         let replace = unix.as_ref().and_then(|unix| unix.xSetSystemCall);
@@ -27,8 +27,8 @@ pub unsafe fn watch_names(unix: *mut ffi::sqlite3_vfs) -> bool {
     }
 }
 
-/// The methods of a token's file, changed so that we notice when its index is opened and closed, and so that no lock
-/// is taken after the program has closed one of the token's descriptors.
+/// Overrides a database file's I/O methods to observe when its WAL index is mapped and unmapped, and to refuse locks
+/// once the application has closed one of the token's descriptors.
 pub fn watched(methods: ffi::sqlite3_io_methods) -> ffi::sqlite3_io_methods {
     ffi::sqlite3_io_methods {
         xLock: Some(lock),
@@ -39,12 +39,12 @@ pub fn watched(methods: ffi::sqlite3_io_methods) -> ffi::sqlite3_io_methods {
     }
 }
 
-/// Whether a token's log may be opened under this name; if not, [`refusal`] says why.
+/// Returns whether a token's WAL may be opened under this name. If not, [`take_wal_conflict`] returns the reason.
 ///
 /// # Safety
-/// The name that SQLite gives to `xOpen` for a log.
+/// `name` must be the name that SQLite passed to `xOpen` for a WAL.
 pub unsafe fn may_open_log(name: ffi::sqlite3_filename) -> bool {
-    // SAFETY: behind such a name SQLite keeps the file that the log belongs to, which is open.
+    // SAFETY: SQLite can map such a name to the WAL's database file, which is open.
     unsafe {
         let token = ffi::sqlite3_database_file_object(name);
         let log = Path::new(OsStr::from_bytes(CStr::from_ptr(name).to_bytes()));
@@ -53,26 +53,26 @@ pub unsafe fn may_open_log(name: ffi::sqlite3_filename) -> bool {
     }
 }
 
-/// The system's `open` for all files of SQLite. If the name of a log or an index leads to another file than the one in
-/// use, the one in use is opened.
+/// Replaces `open` for all of SQLite's files. If a WAL or WAL index path no longer refers to the file in use, opens the
+/// file in use instead.
 unsafe extern "C" fn open_by_name(path: *const c_char, flags: c_int, mode: c_int) -> c_int {
-    // SAFETY: SQLite gives a name that ends with a zero.
+    // SAFETY: SQLite passes a NUL-terminated path.
     let name = Path::new(OsStr::from_bytes(unsafe { CStr::from_ptr(path) }.to_bytes()));
     let elsewhere =
         common_log::elsewhere(name).and_then(|place| CString::new(place.into_os_string().into_vec()).ok());
     descriptors::track(name, || match elsewhere {
-        // SAFETY: SQLite's own arguments.
+        // SAFETY: SQLite's arguments are forwarded unchanged.
         None => unsafe { libc::open(path, flags, mode) },
-        // SAFETY: as above, with a name of ours: a link of /proc, behind which there is a file.
+        // SAFETY: as above, with our own NUL-terminated path: a /proc link to an existing file.
         Some(place) => unsafe {
             libc::open(place.as_ptr(), flags & !(libc::O_CREAT | libc::O_EXCL | libc::O_NOFOLLOW), mode)
         },
     })
 }
 
-/// `xLock` of the token's file. The last connection takes this lock to move the log into the file and remove it.
+/// `xLock` for the database file. The last connection takes this lock to checkpoint and delete the WAL.
 unsafe extern "C" fn lock(file: *mut ffi::sqlite3_file, level: c_int) -> c_int {
-    // SAFETY: SQLite's own arguments for its own method.
+    // SAFETY: SQLite's arguments are forwarded to its original method.
     unsafe {
         match METHODS.get().and_then(|(theirs, _)| theirs.xLock) {
             Some(lock) if descriptors::is_intact(descriptor(file)) => lock(file, level),
@@ -81,7 +81,8 @@ unsafe extern "C" fn lock(file: *mut ffi::sqlite3_file, level: c_int) -> c_int {
     }
 }
 
-/// `xShmLock` of the token's file. SQLite's own reports every failure as "busy", and would retry for ten seconds.
+/// `xShmLock` for the database file. The original reports every failure as "busy", which would be retried for ten
+/// seconds.
 unsafe extern "C" fn lock_index(
     file: *mut ffi::sqlite3_file,
     first: c_int,
@@ -90,7 +91,7 @@ unsafe extern "C" fn lock_index(
 ) -> c_int {
     const WRITE: c_int = ffi::SQLITE_SHM_LOCK | ffi::SQLITE_SHM_EXCLUSIVE;
     const READ: c_int = ffi::SQLITE_SHM_LOCK | ffi::SQLITE_SHM_SHARED;
-    // SAFETY: SQLite's own arguments for its own method.
+    // SAFETY: SQLite's arguments are forwarded to its original method.
     unsafe {
         let allowed = match flags {
             WRITE => descriptors::is_intact(descriptor(file)),
@@ -104,7 +105,7 @@ unsafe extern "C" fn lock_index(
     }
 }
 
-/// `xShmMap` of the token's file: opens the index with its first page.
+/// `xShmMap` for the database file. Mapping page 0 opens the WAL index.
 unsafe extern "C" fn map(
     file: *mut ffi::sqlite3_file,
     page: c_int,
@@ -114,7 +115,7 @@ unsafe extern "C" fn map(
 ) -> c_int {
     let theirs = METHODS.get().and_then(|(theirs, _)| theirs.xShmMap);
     let Some(open) = theirs else { return ffi::SQLITE_IOERR_SHMMAP };
-    // SAFETY: SQLite's own arguments for its own method. It asks again for a page that it was not given.
+    // SAFETY: SQLite's arguments are forwarded to its original method. If we withhold a page, SQLite requests it again.
     unsafe {
         let code = open(file, page, size, extend, to);
         let is_open = matches!(code & 0xff, ffi::SQLITE_OK | ffi::SQLITE_READONLY);
@@ -132,27 +133,27 @@ unsafe extern "C" fn map(
 unsafe extern "C" fn unmap(file: *mut ffi::sqlite3_file, remove: c_int) -> c_int {
     common_log::end(file.addr());
     match METHODS.get().and_then(|(theirs, _)| theirs.xShmUnmap) {
-        // SAFETY: SQLite's own arguments for its own method.
+        // SAFETY: SQLite's arguments are forwarded to its original method.
         Some(close) => unsafe { close(file, remove) },
         None => ffi::SQLITE_IOERR_SHMMAP,
     }
 }
 
-/// The descriptor of a file that "unix" opened: it is behind three pointers (`struct unixFile`).
+/// Returns the descriptor of a file opened by the "unix" VFS. It follows three pointers in `struct unixFile`.
 pub(super) unsafe fn descriptor(file: *mut ffi::sqlite3_file) -> RawFd {
-    // SAFETY: the caller's promise; a test compares it with the file.
+    // SAFETY: the caller passes a `unixFile`. A test checks the field's offset.
     unsafe { file.cast::<*const c_void>().add(3).cast::<c_int>().read() }
 }
 
-/// Device and inode of the file behind a descriptor.
+/// Returns the device and inode of an open descriptor.
 pub(super) fn identity(descriptor: RawFd) -> Option<FileId> {
-    // SAFETY: SQLite has it open for as long as this takes.
+    // SAFETY: SQLite keeps the descriptor open for the duration of this call.
     let descriptor = unsafe { std::os::fd::BorrowedFd::borrow_raw(descriptor) };
     rustix::fs::fstat(descriptor).ok().map(|file| (file.st_dev, file.st_ino))
 }
 
 thread_local! {
-    /// Why SQLite could not open a file just now. SQLite itself knows only that it could not.
+    /// The reason for this thread's last failed open, which SQLite's error code cannot convey.
     static REFUSED: Cell<Option<Refusal>> = const { Cell::new(None) };
 }
 
@@ -161,8 +162,8 @@ fn may(looked: std::result::Result<(), Refusal>) -> bool {
     looked.is_ok()
 }
 
-/// The reason for an error of SQLite on this thread, if it is that other processes use another log, or the file under
-/// another name.
+/// Takes the reason for this thread's last SQLite error, if it was that other processes use a different WAL or a
+/// different name for the file.
 pub fn refusal() -> Option<Error> {
     let refusal = REFUSED.take()?;
     let process = |number: i32| match number {
@@ -198,7 +199,7 @@ mod tests {
         let connection =
             crate::store::connection::open_watched(&path, rusqlite::OpenFlags::default()).unwrap();
         let mut file: *mut ffi::sqlite3_file = std::ptr::null_mut();
-        // SAFETY: an open connection, and room for the pointer that this asks for.
+        // SAFETY: the connection is open, and `to` can hold the requested pointer.
         let found = unsafe {
             let to = (&raw mut file).cast();
             ffi::sqlite3_file_control(

@@ -1,19 +1,19 @@
-//! Locks on the token's file that show which log and which index each process uses with it.
+//! Marker locks: byte-range locks on the token file that advertise which WAL and WAL index each process uses.
 //!
-//! Record locks belong to a file and not to its name, so they are seen in other containers and behind other names. All
-//! processes that use one pair of log and index lock the same position. A lock at another position belongs to a process
-//! with another pair. When a process closes its last SQLite connection to the file, all its locks on the file are
-//! released, and these with them. So nobody has to remove them, and none is left behind.
+//! POSIX record locks belong to the inode, not the path, so they are visible across containers and hard links. All
+//! processes that use the same pair of WAL and index lock the same offset; a lock at another offset reveals a process
+//! with a different pair. Closing a process's last SQLite connection releases all its locks on the file, including
+//! these, so they need no cleanup.
 
 use std::os::fd::RawFd;
 
-/// Far beyond SQLite's own locks (at 1 GiB) and every byte that a token's file can have (below 2^37).
+/// Start of the marker range: far beyond SQLite's own locks (at 1 GiB) and the maximum file size (below 2^37).
 const START: i64 = 1 << 40;
-/// How many positions each pair has. The length of the lock stands for the place at which the file was opened.
+/// Number of offsets reserved for each pair. A lock's length encodes the location from which the file was opened.
 const ROOM: i64 = 1 << 24;
 const END: i64 = START + (ROOM << 32);
 
-/// The lock that shows which pair a process uses, and at which place it opened the file.
+/// A byte-range lock that encodes a process's WAL pair, and the location from which it opened the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Mark {
     start: i64,
@@ -21,7 +21,7 @@ pub struct Mark {
 }
 
 impl Mark {
-    /// `pair` names log and index, `place` the folder and the name under which the file was opened.
+    /// `pair` identifies the WAL and its index; `location` identifies the directory and file name used.
     pub fn new(pair: &[u64], place: &[u8]) -> Mark {
         let pair: Vec<u8> = pair.iter().flat_map(|number| number.to_le_bytes()).collect();
         let start = START + i64::from(hash(&pair)) * ROOM;
@@ -37,27 +37,27 @@ impl Mark {
     }
 }
 
-/// FNV-1a, folded: the same in all builds, which must understand each other's locks.
+/// FNV-1a folded to 32 bits. Must be stable, because different builds interpret each other's locks.
 fn hash(bytes: &[u8]) -> u32 {
     let mix = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3);
     let hash = bytes.iter().fold(0xcbf2_9ce4_8422_2325, mix);
     (hash ^ (hash >> 32)) as u32
 }
 
-/// Leaves this process's mark on an open token file.
+/// Takes this process's marker lock on an open token file.
 pub fn leave(file: RawFd, mark: Mark) -> std::io::Result<()> {
     request(file, libc::F_SETLK, libc::F_RDLCK, mark.start, mark.length).map(drop)
 }
 
-/// A mark of another process, and the process's number; 0 for one in another container. With `but`, processes that use
-/// the same pair as this mark are ignored.
+/// Returns another process's marker lock and its PID, which is 0 for another container. Locks for the same pair as
+/// `except` are ignored.
 pub fn of_others(file: RawFd, but: Option<Mark>) -> Option<(Mark, i32)> {
     let ranges = match but {
         None => [(START, END), (END, END)],
         Some(mark) => [(START, mark.start), (mark.start + ROOM, END)],
     };
     ranges.into_iter().filter(|(from, to)| from < to).find_map(|(from, to)| {
-        // Where locks cannot be asked for, SQLite fails by itself.
+        // If locks cannot be queried here, SQLite's own locking will fail too.
         let found = request(file, libc::F_GETLK, libc::F_WRLCK, from, to - from).ok()?;
         let mark = Mark { start: found.l_start, length: found.l_len };
         (i32::from(found.l_type) != libc::F_UNLCK).then_some((mark, found.l_pid))
@@ -83,7 +83,7 @@ fn request(
         l_len: length,
         l_pid: 0,
     };
-    // SAFETY: a number, and a structure that these commands read and write.
+    // SAFETY: `lock` is a valid `flock` structure, which is what these commands read and write.
     match unsafe { libc::fcntl(file, command, &raw mut lock) } {
         -1 => Err(std::io::Error::last_os_error()),
         _ => Ok(lock),
@@ -94,7 +94,7 @@ fn request(
 mod tests {
     use super::*;
 
-    /// Other builds of this library read what this one writes: these numbers never change.
+    /// Other builds of this library interpret these locks, so the values must never change.
     #[test]
     fn positions_stay_as_they_are() {
         let mark = Mark::new(&[1, 2, 3, 4], b"place");
