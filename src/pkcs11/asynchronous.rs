@@ -8,13 +8,13 @@ use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
 use strongroom_token::session::Library;
 
-/// No function's name is longer.
+/// The maximum length of a function name, in bytes.
 const LONGEST: usize = 64;
 
-/// Checks that the session exists and that a function is named.
+/// Checks that the session exists and that a function name was passed.
 unsafe fn asked(library: &Library, session: CK_SESSION_HANDLE, function: *const CK_UTF8CHAR) -> Result<()> {
-    // Read in any case, so that a service gets it.
-    // SAFETY: NULL or a C string.
+    // Read the name before any check, so that it is recorded for a remote call. SAFETY: the pointer is NULL or points
+    // to a C string.
     let name = unsafe { string(function, LONGEST) };
     library.session_info(session)?;
     let name = name?.ok_or(Error::ArgumentsBad)?;

@@ -9,31 +9,32 @@ use strongroom_model::object::attribute::{self, Shape};
 use strongroom_model::object::template::named;
 use strongroom_model::object::{Template, Value};
 
-/// The most attributes in a template. No object has as many.
+/// The maximum number of attributes in a template. No object has this many.
 const MOST: CK_ULONG = 256;
-/// The longest value of an attribute, in bytes. No certificate or data object that belongs in a token is larger.
+/// The maximum length of an attribute value, in bytes. No certificate or data object that belongs in a token is larger.
 const LARGEST: CK_ULONG = 16 << 20;
-/// How deep templates may lie inside templates.
+/// The maximum nesting depth of templates.
 const DEEPEST: usize = 3;
 
-/// Room for this many attributes at least: the rules add some to a template. The heap is slower from 256 bytes on.
+/// The minimum capacity of a template, because the attribute rules add entries. It is small because allocations of 256
+/// bytes or more are slower.
 const USUAL: usize = 6;
 
-/// How strictly a template is read.
+/// What a template is for, which determines how strictly it is validated.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Use {
-    /// For an object: refuses unknown attributes, and attributes with two values.
+    /// For creating or changing an object: rejects unknown attributes, and attributes with conflicting values.
     Make,
     /// For a search: an unknown attribute is accepted, and matches nothing.
     Search,
 }
 
-/// A caller's template as owned values.
+/// Copies a caller's template into owned values.
 ///
 /// # Safety
-/// `list` is NULL or points to `count` attributes, each NULL or pointing to as many bytes as it says.
+/// `list` is NULL or points to `count` attributes. Each `pValue` is NULL or points to `ulValueLen` bytes.
 pub unsafe fn template(list: *const CK_ATTRIBUTE, count: CK_ULONG, purpose: Use) -> Result<Template> {
-    // SAFETY: passed on.
+    // SAFETY: `nested` has the same requirements as this function.
     unsafe { nested(list, count, purpose, 0) }
 }
 
@@ -41,14 +42,14 @@ unsafe fn nested(list: *const CK_ATTRIBUTE, count: CK_ULONG, purpose: Use, depth
     if count > MOST || depth > DEEPEST || (list.is_null() && count > 0) {
         return Err(Error::ArgumentsBad);
     }
-    // SAFETY: the caller's promises, passed on for each attribute.
+    // SAFETY: the caller guarantees that each attribute and its value are valid.
     let one = |place: CK_ULONG| unsafe {
         let given = read(list.wrapping_add(place as usize))?;
         let value = value(&given, purpose, depth).map_err(|error| match purpose {
             Use::Make => error.because(format_args!("{} in the template", named(given.type_))),
             Use::Search => error,
         });
-        // A nested attribute is noted at its own template, so the trace shows it there.
+        // A nested attribute is recorded at its own template's address, so the trace shows it there.
         trace::note(list, || describe::attribute(given.type_, &value));
         Ok((given.type_, value?))
     };
@@ -75,7 +76,7 @@ unsafe fn value(given: &CK_ATTRIBUTE, purpose: Use, depth: usize) -> Result<Valu
     if given.ulValueLen > LARGEST || (given.pValue.is_null() && given.ulValueLen > 0) {
         return Err(Error::AttributeValueInvalid);
     }
-    // SAFETY: the caller's promises, passed on.
+    // SAFETY: the caller guarantees that `pValue` points to `ulValueLen` bytes.
     unsafe {
         match attribute::shape(given.type_) {
             Some(Shape::Template) if !given.ulValueLen.is_multiple_of(ENTRY) => {
@@ -90,7 +91,7 @@ unsafe fn value(given: &CK_ATTRIBUTE, purpose: Use, depth: usize) -> Result<Valu
     }
 }
 
-/// The attribute types that C_GetAttributeValue asks for.
+/// Reads the attribute types that C_GetAttributeValue requests.
 ///
 /// # Safety
 /// As for [`template`].
@@ -99,11 +100,11 @@ pub unsafe fn kinds(list: *const CK_ATTRIBUTE, count: CK_ULONG) -> Result<Vec<u6
         return Err(Error::ArgumentsBad);
     }
     let one = |place| {
-        // SAFETY: the caller's promises.
+        // SAFETY: the caller guarantees that `list` has `count` attributes.
         let given = unsafe { read(list.wrapping_add(place)) }?;
         trace::note(list, || describe::wish(&given));
         if is_recording() {
-            // SAFETY: the caller's promises.
+            // SAFETY: the caller guarantees that the attribute and its value are valid.
             unsafe { expect_value(list.wrapping_add(place), &given, 0)? };
         }
         Ok(given.type_)
@@ -111,13 +112,13 @@ pub unsafe fn kinds(list: *const CK_ATTRIBUTE, count: CK_ULONG) -> Result<Vec<u6
     (0..count as usize).map(one).collect()
 }
 
-/// Announces that an attribute's length is written, and its value to where it says. Templates have attributes there, whose
-/// types and lengths are written, and whose values are elsewhere.
+/// Declares, for a remote call, that an attribute's length and value buffer are outputs. For a nested template, the
+/// types and lengths of the inner attributes are outputs too, as are the buffers that they point to.
 unsafe fn expect_value(entry: *const CK_ATTRIBUTE, given: &CK_ATTRIBUTE, depth: usize) -> Result<()> {
     let length = entry.wrapping_byte_add(std::mem::offset_of!(CK_ATTRIBUTE, ulValueLen)).cast::<CK_ULONG>();
     expect_also(length, size_of::<CK_ULONG>());
     let is_template = attribute::shape(given.type_) == Some(Shape::Template);
-    // A template in the token may have fewer attributes than there is room for. The others stay as they are.
+    // The stored template may have fewer attributes than the buffer holds. The remaining entries stay unchanged.
     let size = usize::from(depth == 0 && !is_template);
     expect_count(length, given.pValue, given.ulValueLen, size);
     if given.pValue.is_null() || given.ulValueLen > LARGEST || depth > DEEPEST {
@@ -131,22 +132,22 @@ unsafe fn expect_value(entry: *const CK_ATTRIBUTE, given: &CK_ATTRIBUTE, depth: 
     for place in 0..given.ulValueLen as usize / size_of::<CK_ATTRIBUTE>() {
         let entry = inner.wrapping_add(place);
         expect_also(entry, size_of::<CK_ATTRIBUTE_TYPE>());
-        // SAFETY: the caller's attributes, as in `give_template`.
+        // SAFETY: these are the caller's nested attributes, as in `write_template`.
         unsafe { expect_value(entry, &read(entry)?, depth + 1)? };
     }
     Ok(())
 }
 
-/// Writes values into the caller's attributes. Every entry is filled, or marked as CK_UNAVAILABLE_INFORMATION.
-/// Returns the first error (§5.7.5).
+/// Writes values into the caller's attributes. Every entry is filled, or marked as CK_UNAVAILABLE_INFORMATION. Returns
+/// the first error (§5.7.5).
 ///
 /// # Safety
-/// `list` points to as many attributes as there are values, with the room they say.
+/// `list` points to one attribute per value, and each `pValue` is NULL or has space for `ulValueLen` bytes.
 pub unsafe fn give(list: *mut CK_ATTRIBUTE, values: Vec<Result<Value>>) -> Result<()> {
     let mut answer = Ok(());
     for (place, value) in values.into_iter().enumerate() {
         let entry = list.wrapping_add(place);
-        // SAFETY: the caller's promises.
+        // SAFETY: the caller guarantees that the entry and its buffer are valid.
         let given = unsafe {
             match &value {
                 Ok(value) => give_one(entry, value),
@@ -164,12 +165,12 @@ pub unsafe fn give(list: *mut CK_ATTRIBUTE, values: Vec<Result<Value>>) -> Resul
 
 /// Describes an attribute that was returned, for the trace.
 unsafe fn described(entry: *const CK_ATTRIBUTE, value: &Result<Value>) -> String {
-    // SAFETY: passed on.
+    // SAFETY: the caller guarantees that `entry` points to an attribute.
     unsafe { read(entry) }.map_or_else(|e| e.to_string(), |given| describe::attribute(given.type_, value))
 }
 
 unsafe fn give_one(entry: *mut CK_ATTRIBUTE, value: &Value) -> Result<()> {
-    // SAFETY: the entry is the caller's attribute; only as much is written as it has room for.
+    // SAFETY: the entry is the caller's attribute, and no more than `ulValueLen` bytes are written to its buffer.
     unsafe {
         let given = read(entry)?;
         let length = |length: usize| write(&raw mut (*entry).ulValueLen, length as CK_ULONG);
@@ -201,7 +202,7 @@ unsafe fn give_template(list: *mut CK_ATTRIBUTE, inner: &Template) -> Result<()>
     let mut answer = Ok(());
     for (place, (kind, value)) in inner.iter().enumerate() {
         let entry = list.wrapping_add(place);
-        // SAFETY: the caller gave room for all entries (checked above).
+        // SAFETY: `write_attribute` has checked that the caller's buffer holds all entries.
         let given = unsafe {
             write(&raw mut (*entry).type_, *kind)?;
             give_one(entry, value)

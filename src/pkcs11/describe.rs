@@ -1,7 +1,7 @@
-//! Values as text for the call trace: names, numbers and lengths, never secrets.
+//! Formats values for the call trace: names, numbers and lengths, but never secrets.
 //!
-//! Byte values are shown only for the attributes in [`OPEN`]. For all others, new ones included, the trace shows
-//! the length.
+//! Byte values are shown only for the attributes in [`DISPLAYED_ATTRIBUTES`]. For all others, including new ones, the
+//! trace shows the length.
 
 use cryptoki_sys::*;
 use strongroom_base::error::Result;
@@ -9,7 +9,7 @@ use strongroom_model::mechanism::params::Input;
 use strongroom_model::mechanism::{self, Params};
 use strongroom_model::object::{Template, Value, attribute};
 
-/// Attributes whose bytes name something. They are shown as text or in hexadecimal.
+/// The attributes whose bytes are identifiers and not secret. They are shown as text or in hexadecimal.
 const OPEN: &[CK_ATTRIBUTE_TYPE] = &[
     CKA_LABEL,
     CKA_APPLICATION,
@@ -23,7 +23,7 @@ const OPEN: &[CK_ATTRIBUTE_TYPE] = &[
     attribute::CKA_STRONGROOM_MADE_AT as CK_ATTRIBUTE_TYPE,
     attribute::CKA_STRONGROOM_GIVEN_BY as CK_ATTRIBUTE_TYPE,
 ];
-/// Longer values are cut to this many bytes.
+/// Longer values are truncated to this many bytes.
 const MOST: usize = 64;
 
 macro_rules! names {
@@ -125,13 +125,13 @@ fn attribute_name(kind: CK_ATTRIBUTE_TYPE) -> String {
     attribute::name(kind).map_or_else(|| format!("{kind:#x}"), str::to_owned)
 }
 
-/// An attribute that a caller asks for, with the size of its buffer, or NULL if only the length is wanted.
+/// Formats a requested attribute with its buffer size, or with NULL for a length query.
 pub fn wish(given: &CK_ATTRIBUTE) -> String {
     let name = attribute_name(given.type_);
     if given.pValue.is_null() { format!("{name} NULL") } else { format!("{name} {}", given.ulValueLen) }
 }
 
-/// An attribute with its value, or with the error that stands in for it.
+/// Formats an attribute with its value, or with the error from reading it.
 pub fn attribute(kind: CK_ATTRIBUTE_TYPE, value: &Result<Value>) -> String {
     let name = attribute_name(kind);
     match value {

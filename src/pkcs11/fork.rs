@@ -1,12 +1,11 @@
-//! Registers the library's fork handlers with the system, once for the process.
+//! Registers the library's `pthread_atfork` handlers, once per process.
 
 use super::answer;
 use std::sync::Once;
 use strongroom_base::descriptors::Descriptor;
 use strongroom_token::session::Library;
 
-/// Runs a fork handler. If it panics, the fork goes on without it: a panic that left the handler would end the
-/// program.
+/// Runs a fork handler, and catches any panic, which would otherwise abort the program.
 fn run(name: &str, handler: fn()) {
     answer(name, || {
         handler();
@@ -33,7 +32,7 @@ extern "C" fn child() {
 /// Closes a descriptor that the child inherited from the parent's background thread. The parent's copy stays open.
 fn close(inherited: &Descriptor) {
     let mut found = std::mem::MaybeUninit::<libc::stat>::uninit();
-    // SAFETY: fstat takes a number and room for its result, which is read only if it was written.
+    // SAFETY: fstat takes any descriptor number and a valid buffer, which is read only if the call succeeds.
     unsafe {
         if libc::fstat(inherited.number, found.as_mut_ptr()) != 0 {
             return;
@@ -49,7 +48,7 @@ fn close(inherited: &Descriptor) {
 pub fn register() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
-        // SAFETY: the handlers are functions of this library, which stays in memory for good.
+        // SAFETY: the handlers are functions of this library, which is never unloaded.
         let code = unsafe { libc::pthread_atfork(Some(prepare), Some(parent), Some(child)) };
         if code != 0 {
             log::error!("pthread_atfork: {code}; a forked child cannot use the token");

@@ -1,4 +1,4 @@
-//! C_Initialize and its like (PKCS#11 3.2 §5.4).
+//! The general-purpose functions, such as C_Initialize and C_Finalize (PKCS#11 3.2 §5.4).
 
 use super::memory::{padded, read_if_mapped, string, write};
 use super::{c_functions, early_c_functions, fork, intercept_traced_calls, remote, trace};
@@ -9,16 +9,16 @@ use strongroom_token::session::Library;
 pub const MANUFACTURER: &str = "Strongroom";
 /// The version of the library, and of its "hardware".
 pub const VERSION: CK_VERSION = CK_VERSION { major: 0, minor: 1 };
-/// The longest configuration string that C_Initialize takes.
+/// The maximum length of C_Initialize's configuration string, in bytes.
 const LONGEST: usize = 4096;
 
-/// The configuration string in C_Initialize's arguments, and whether the library may create threads. It always uses
-/// its own locks, whatever the flags and callbacks say.
+/// Reads C_Initialize's arguments. Returns the configuration string, and whether the library may create threads. The
+/// library always uses its own locks, regardless of the flags and callbacks.
 unsafe fn arguments(place: *const CK_C_INITIALIZE_ARGS) -> Result<(Option<String>, bool)> {
     if place.is_null() {
         return Ok((None, true));
     }
-    // SAFETY: not NULL: the caller's structure.
+    // SAFETY: the pointer is not NULL, so it points to the caller's structure.
     let given = unsafe { read_if_mapped(place)? };
     let callbacks = [
         given.CreateMutex.is_some(),

@@ -1,8 +1,9 @@
-//! The C boundary: pointers in, owned values down, results out. The only room with `unsafe` besides the AWS-LC
-//! binding.
+//! The PKCS#11 C interface: it converts the caller's pointers into owned values, calls the token library, and writes
+//! the results back.
 //!
-//! Every C function is one entry of a [`c_functions!`] block, named as in the standard. Its body is a plain
-//! `Result` function inside [`call`]. Only `memory` reads and writes raw memory.
+//! Every C function is one entry of a [`c_functions!`] block, under its standard name. Its body returns a `Result`, and
+//! runs inside [`call_with_library`]. The bodies access the caller's memory through `memory`. `remote` also accesses
+//! it, to forward calls to a service.
 #![allow(unsafe_code, non_snake_case)]
 
 mod asynchronous;
@@ -37,7 +38,7 @@ use strongroom_token::session::{Library, tracer};
 pub use general::{C_Finalize, C_Initialize, MANUFACTURER};
 pub use tables::{C_GetFunctionList, C_GetInterface, C_GetInterfaceList, LIST_3_2};
 
-/// Runs a function's body. A panic does not cross into C, and an error becomes its CK_RV.
+/// Runs the body of a C function. Catches panics, which must not unwind into C, and converts errors to CK_RV.
 fn answer(name: &str, work: impl FnOnce() -> Result<()>) -> CK_RV {
     match catch_unwind(AssertUnwindSafe(work)) {
         Ok(Ok(())) => CKR_OK,
@@ -54,7 +55,7 @@ fn answer(name: &str, work: impl FnOnce() -> Result<()>) -> CK_RV {
     }
 }
 
-/// Functions that a program calls when memory is short. They free some, and need next to none themselves.
+/// The functions that are still allowed when memory is low. They free memory, and need almost none themselves.
 const GIVING: [&str; 10] = [
     "C_CloseAllSessions",
     "C_CloseSession",
@@ -68,8 +69,8 @@ const GIVING: [&str; 10] = [
     "C_SignFinal",
 ];
 
-/// Runs the body of a function that needs the initialised library. `session` is the session that the call names, if
-/// any. If there is no such session, that error replaces every other one (PKCS#11 3.2 §5.1).
+/// Runs the body of a function that needs the initialised library. `session` is the call's session handle, if any. If
+/// that is invalid, the resulting error takes precedence over all others (PKCS#11 3.2 §5.1).
 fn call(
     name: &str,
     session: Option<CK_SESSION_HANDLE>,
@@ -81,7 +82,7 @@ fn call(
             return Err(Error::HostMemory);
         }
         match (work(library), session) {
-            // A dry run for a slot at a service has no session, and tells what is wrong with the arguments.
+            // The dry run of a remote call has no local session, and must report errors in the arguments.
             (Err(_), Some(session)) if !library.has_session(session) && !remote::is_recording() => {
                 Err(Error::SessionHandleInvalid)
             }
@@ -106,9 +107,8 @@ use session_of;
 macro_rules! c_functions {
     ($(fn $name:ident($($argument:ident: $type:ty),* $(,)?) |$library:pat_param| $body:block)*) => {$(
         $crate::c_function! { #[unsafe(no_mangle)] $name($($argument: $type),*) after {}
-            // SAFETY: a C caller promises what PKCS#11 asks of it: each pointer is NULL or points to
-            // what its type and length say. `memory` demands no more than that: no alignment, no
-            // absence of overlap.
+            // SAFETY: PKCS#11 requires of a C caller that each pointer is NULL or valid for its type and length.
+            // `memory` requires no more than that: pointers may be unaligned, and buffers may overlap.
             $crate::call(
                 stringify!($name),
                 $crate::session_of!($($argument)*; $($argument)*),
@@ -133,31 +133,31 @@ use early_c_functions;
 
 static INTERCEPTED: AtomicBool = AtomicBool::new(false);
 
-/// Whether a call may have to take another way: it is traced, leaves this process, or comes from another one. One flag for
-/// all, so that a usual call asks once.
+/// Whether calls may need special handling: they are traced, forwarded to a service, or received from a client. It is a
+/// single flag, so that an ordinary call needs only one check.
 #[inline(always)]
 fn calls_are_intercepted() -> bool {
     INTERCEPTED.load(Ordering::Relaxed)
 }
 
-/// From now on, calls may take another way.
+/// Enables the interception of calls, for tracing or forwarding, from now on.
 pub fn intercept_calls() {
     INTERCEPTED.store(true, Ordering::Relaxed);
 }
 
-/// Defines one C function. While calls are traced, the tracer gets the call first, and calls the function
-/// again. So does `remote`, if the call concerns a slot whose token is at a service.
+/// Defines one C function. If calls are traced, the tracer gets the call first, and re-enters the function. So does
+/// `remote` if the call is for a slot whose token is at a service.
 macro_rules! c_function {
     ($(#[$attribute:meta])? $name:ident($($argument:ident: $type:ty),*) after $first:block $work:expr) => {
         // Some bodies only pass numbers on and need no `unsafe`, but one macro serves all.
         #[allow(unused_unsafe)]
         /// # Safety
-        /// Each pointer must be NULL or point to what its type and length say, as PKCS#11 asks.
+        /// Each pointer must be NULL or valid for its type and length, as PKCS#11 requires.
         $(#[$attribute])?
         pub unsafe extern "C" fn $name($($argument: $type),*) -> cryptoki_sys::CK_RV {
             $first;
             if $crate::calls_are_intercepted() {
-                // SAFETY: the caller's own arguments.
+                // SAFETY: these are the caller's unchanged arguments.
                 let again = || unsafe { $name($($argument),*) };
                 if $crate::trace::on() {
                     let arguments = [$($crate::trace::Traced::traced($argument, stringify!($argument))),*];
@@ -176,14 +176,14 @@ macro_rules! c_function {
 }
 use c_function;
 
-/// Lets the tracer see all calls from now on, if there is a trace.
+/// Enables the interception of calls if tracing is on.
 fn intercept_traced_calls() {
     if trace::on() {
         intercept_calls();
     }
 }
 
-/// Decides, once, whether the environment is trusted, and starts the trace that it asks for.
+/// Decides, once, whether the environment variables are trusted, and starts the trace if they request one.
 fn environment() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
@@ -196,7 +196,7 @@ fn environment() {
     });
 }
 
-/// Checks that a pointer for a result is not NULL.
+/// Checks that an output pointer is not NULL.
 fn wanted<T>(pointer: *mut T) -> Result<*mut T> {
     if pointer.is_null() { Err(Error::ArgumentsBad) } else { Ok(pointer) }
 }

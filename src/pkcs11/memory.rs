@@ -1,13 +1,14 @@
-//! Reading and writing the caller's memory: the only place that touches it.
+//! Checked access to the C caller's memory. The bodies of all C functions go through this module; `remote` also
+//! accesses that memory directly, to forward calls.
 //!
-//! * NULL with a length of zero is empty. NULL with another length is `ArgumentsBad`.
-//! * A length beyond what an address space can hold is `ArgumentsBad`.
+//! * NULL with a length of zero is empty. NULL with any other length is `ArgumentsBad`.
+//! * A length that exceeds the address space is `ArgumentsBad`.
 //! * Nothing needs to be aligned.
-//! * Where a length is only written (a length query), its old value does not matter.
+//! * In a length query, the length is only written, and its old value is ignored.
 //!
-//! Small values are copied. Bulk data is borrowed, and copied only if it overlaps the buffer for the result:
-//! copying 16 KiB in and out would cost a third of an AES-GCM call. The price: a program that changes its data during a call
-//! may get a result that fits neither version.
+//! Small values are copied. Bulk data is borrowed, and copied only if it overlaps the output buffer: copying 16 KiB in
+//! and out would cost a third of an AES-GCM call. As a consequence, a program that changes its data during a call may
+//! get a result that matches neither version.
 
 use super::remote::{Access, at, expect, expect_count, is_answering, is_recording};
 use super::{trace, wanted};
@@ -31,50 +32,50 @@ pub unsafe fn read<T: Copy>(pointer: *const T) -> Result<T> {
         return Err(Error::ArgumentsBad);
     }
     let pointer = at(pointer, size_of::<T>(), Access::Read)?;
-    // SAFETY: not NULL, so it points to a `T`; no alignment is asked for.
+    // SAFETY: the pointer is not NULL, so it points to a `T`; the read needs no alignment.
     Ok(unsafe { pointer.read_unaligned() })
 }
 
-/// As [`read`], for pointers that may be a mere number: the kernel reads the value, and reports if no memory is
-/// there.
+/// Like [`read`], for pointers that may be arbitrary integers: the kernel reads the value, and reports unmapped memory
+/// as an error.
 ///
 /// # Safety
-/// Where the system forbids that kernel call, as for [`read`].
+/// Where the system forbids `process_vm_readv`, the same as for [`read`].
 pub unsafe fn read_if_mapped<T: Copy>(pointer: *const T) -> Result<T> {
-    /// No system maps anything below (`vm.mmap_min_addr`).
+    /// No system maps memory below this address (`vm.mmap_min_addr`).
     const LOWEST_ADDRESS: usize = 4096;
     if pointer.addr() < LOWEST_ADDRESS {
         return Err(Error::ArgumentsBad);
     }
     if is_answering() {
-        // SAFETY: passed on: this is a copy, or `ArgumentsBad`.
+        // SAFETY: at a service, `read` accesses a copy of the client's memory, or returns `ArgumentsBad`.
         return unsafe { read(pointer) };
     }
     let mut value = std::mem::MaybeUninit::<T>::uninit();
     let ours = libc::iovec { iov_base: value.as_mut_ptr().cast(), iov_len: size_of::<T>() };
     let theirs = libc::iovec { iov_base: pointer.cast_mut().cast(), iov_len: size_of::<T>() };
-    // SAFETY: writes at most a `T` where there is room for one; reads nothing that is not mapped.
+    // SAFETY: this writes at most one `T` into `value`, and the kernel reads only mapped memory.
     let count = unsafe { libc::process_vm_readv(libc::getpid(), &ours, 1, &theirs, 1, 0) };
     if usize::try_from(count) == Ok(size_of::<T>()) {
         at(pointer, size_of::<T>(), Access::Read)?;
-        // SAFETY: written as a whole.
+        // SAFETY: the kernel has written the whole value.
         return Ok(unsafe { value.assume_init() });
     }
     let refused = std::io::Error::last_os_error().raw_os_error();
     if count >= 0 || refused == Some(libc::EFAULT) {
         return Err(Error::ArgumentsBad);
     }
-    // SAFETY: passed on. Some containers forbid process_vm_readv.
+    // SAFETY: some containers forbid process_vm_readv, and the caller then guarantees that the pointer is valid.
     unsafe { read(pointer) }
 }
 
 /// Writes a value, aligned or not.
 ///
 /// # Safety
-/// `pointer` is NULL or points to room for a `T`.
+/// `pointer` is NULL or valid for writing a `T`.
 pub unsafe fn write<T>(pointer: *mut T, value: T) -> Result<()> {
     let pointer = at(wanted(pointer)?, size_of::<T>(), Access::Write)?;
-    // SAFETY: not NULL, so there is room for a `T`; no alignment is asked for.
+    // SAFETY: the pointer is not NULL, so it is valid for a `T`; the write needs no alignment.
     unsafe { pointer.write_unaligned(value) };
     Ok(())
 }
@@ -105,11 +106,12 @@ pub unsafe fn secret(pointer: *const u8, count: CK_ULONG) -> Result<Secret> {
     if pointer.is_null() || count > LONGEST {
         return Err(Error::ArgumentsBad);
     }
-    // SAFETY: passed on.
+    // SAFETY: `bytes` has the same requirements as this function.
     unsafe { bytes(pointer, count) }.map(Secret::from)
 }
 
-/// A user's name; `None` if its length is 0. A name that is not UTF-8 belongs to nobody, so it is `PinIncorrect`.
+/// Reads a user name, or returns `None` if its length is 0. A name that is not UTF-8 matches no user, so it yields
+/// `PinIncorrect`.
 ///
 /// # Safety
 /// As for [`bytes`].
@@ -121,27 +123,28 @@ pub unsafe fn user_name(pointer: *const u8, count: CK_ULONG) -> Result<Option<St
     if count > LONGEST {
         return Err(Error::ArgumentsBad);
     }
-    // SAFETY: passed on.
+    // SAFETY: `bytes` has the same requirements as this function.
     let name = unsafe { bytes(pointer, count)? };
     trace::note(pointer, || format!("{:?}", String::from_utf8_lossy(name)));
     std::str::from_utf8(name).map(|name| Some(name.to_owned())).map_err(|_| Error::PinIncorrect)
 }
 
-/// Runs `work` and writes its result and the result's length, by the convention of PKCS#11 3.2 §5.2. If `buffer` is
-/// NULL, the call is a length query, and the old value of the length does not matter. If the buffer is too small,
-/// the caller gets the length needed. `work` also receives the input: borrowed, or copied if it overlaps the
+/// Runs `f`, and writes its output and the output's length by the convention of PKCS#11 3.2 §5.2.
+///
+/// If `buffer` is NULL, the call is a length query, and the old value of the length is ignored. If the buffer is too
+/// small, the caller gets the required length. `f` also receives the input: borrowed, or copied if it overlaps the
 /// buffer.
 ///
 /// # Safety
-/// `input` and `buffer` are NULL or point to as many bytes as their lengths say.
+/// `input` and `buffer` are NULL or valid for their lengths.
 pub unsafe fn with_output(
     (input, input_length): (*const u8, CK_ULONG),
     buffer: *mut u8,
     buffer_length: *mut CK_ULONG,
     work: impl FnOnce(&[u8], &mut Output<'_>) -> Result<()>,
 ) -> Result<()> {
-    // SAFETY: the caller's promises, passed on; the mutable slice overlaps nothing that is read
-    // through another one, because overlapping input is copied first.
+    // SAFETY: the caller guarantees that the pointers are valid. The mutable slice aliases no other slice, because
+    // overlapping input is copied first.
     unsafe {
         let said = read(buffer_length)?;
         // In a length query this value means nothing.
@@ -179,27 +182,27 @@ fn overlap(data: &[u8], buffer: *const u8, room: usize) -> bool {
         && start < data_start.saturating_add(data.len())
 }
 
-/// The caller's room for `count` bytes, to write into.
+/// Borrows the caller's output buffer of `count` bytes.
 ///
 /// # Safety
-/// `pointer` is NULL or points to `count` bytes of room.
+/// `pointer` is NULL or valid for writing `count` bytes.
 pub unsafe fn room<'a>(pointer: *mut u8, count: CK_ULONG) -> Result<&'a mut [u8]> {
     let count = length(count)?;
     if count == 0 {
         return Ok(&mut []);
     }
     let pointer = at(wanted(pointer)?, count, Access::Write)?;
-    // SAFETY: not NULL, so there is room for `count` bytes.
+    // SAFETY: the pointer is not NULL, so it is valid for writing `count` bytes.
     Ok(unsafe { std::slice::from_raw_parts_mut(pointer, count) })
 }
 
-/// Writes a list and its count, by the same convention as [`with_output`]. The list is written at once, so it is one
-/// piece of a service's response: released clients accept at most 10,000 pieces.
+/// Writes a list and its count, by the same convention as [`with_output`]. The list is written at once, so that it is a
+/// single segment of a service's response: released clients accept at most 10,000 segments.
 ///
 /// # Safety
-/// `list` is NULL or has room for as many items as `count` says.
+/// `list` is NULL or valid for writing `*count` items.
 pub unsafe fn write_list<T: Copy>(list: *mut T, count: *mut CK_ULONG, items: &[T]) -> Result<()> {
-    // SAFETY: the caller's promises; no more is written than the room that the caller gave.
+    // SAFETY: the caller guarantees that the pointers are valid, and the list's capacity is checked before writing.
     unsafe {
         let room = read(count)?;
         write(count, items.len() as CK_ULONG)?;
@@ -218,13 +221,13 @@ pub unsafe fn write_list<T: Copy>(list: *mut T, count: *mut CK_ULONG, items: &[T
     }
 }
 
-/// Announces what [`write_list`] may write.
+/// Declares, for a remote call, the outputs that [`write_list`] may write.
 ///
 /// # Safety
 /// As for [`write_list`].
 pub unsafe fn expect_list<T>(list: *const T, count: *const CK_ULONG) -> Result<()> {
     if is_recording() && !list.is_null() {
-        // SAFETY: passed on.
+        // SAFETY: the caller guarantees that `count` is NULL or valid.
         let room = unsafe { read(count)? };
         expect(list, length(room)?.saturating_mul(size_of::<T>()));
         expect_count(count, list, room, size_of::<T>());
@@ -232,12 +235,12 @@ pub unsafe fn expect_list<T>(list: *const T, count: *const CK_ULONG) -> Result<(
     Ok(())
 }
 
-/// A C string of at most `most` bytes; `None` for NULL, for a longer string, or if it is not UTF-8. Some programs
-/// leave a number in place of the pointer: `ArgumentsBad` if no memory is there.
+/// Reads a C string of at most `max_length` bytes. Returns `None` for NULL, for a longer string, or if it is not UTF-8.
+/// Some programs pass an arbitrary integer as the pointer; unmapped memory yields `ArgumentsBad`.
 ///
 /// # Safety
-/// `pointer` is NULL or points to a string that ends in a zero byte. Where the system lets the kernel check the
-/// memory, it may also be a mere number.
+/// `pointer` is NULL or points to a NUL-terminated string. Where the system lets the kernel check the memory, it may
+/// also be an arbitrary integer.
 pub unsafe fn string(pointer: *const u8, most: usize) -> Result<Option<String>> {
     const SMALLEST_PAGE: usize = 4096;
     if pointer.is_null() {
@@ -247,7 +250,7 @@ pub unsafe fn string(pointer: *const u8, most: usize) -> Result<Option<String>> 
     while text.len() < most {
         let place = pointer.wrapping_add(text.len());
         if text.is_empty() || place.addr().is_multiple_of(SMALLEST_PAGE) {
-            // SAFETY: passed on.
+            // SAFETY: `read_if_mapped` has the same requirements as this function.
             unsafe { read_if_mapped(place)? };
         }
         // SAFETY: on a page that was just read, or part of the string.
@@ -266,12 +269,12 @@ pub unsafe fn string(pointer: *const u8, most: usize) -> Result<Option<String>> 
 /// `pointer` is NULL or points to `width` bytes, or to fewer that end in a zero byte.
 pub unsafe fn field(pointer: *const u8, width: usize) -> Result<Vec<u8>> {
     let pointer = wanted(pointer.cast_mut())?;
-    // SAFETY: a byte is read only if none of those before it was zero.
+    // SAFETY: a byte is read only if no earlier byte was zero.
     let bytes = (0..width).map(|place| unsafe { read(pointer.wrapping_add(place).cast_const()) });
     bytes.take_while(|byte| *byte != Ok(0)).collect()
 }
 
-/// Text in a field of fixed width: padded with blanks, or cut without splitting a character.
+/// Fits text into a fixed-width field: pads it with spaces, or truncates it at a character boundary.
 pub fn padded<const N: usize>(text: &str) -> [u8; N] {
     let mut field = [b' '; N];
     let end = (0..=text.len().min(N)).rev().find(|end| text.is_char_boundary(*end)).unwrap_or(0);

@@ -12,8 +12,8 @@ use strongroom_model::Purpose;
 use strongroom_model::mechanism::{Message, MessageShape, Params};
 use strongroom_token::session::Library;
 
-/// C_MessageEncryptInit and C_MessageDecryptInit. The mechanism's parameter is ignored, because each message brings
-/// its own: callers pass that of the first message, or none. Signatures begin as they do without messages.
+/// C_MessageEncryptInit and C_MessageDecryptInit. The mechanism's parameter is ignored, because each message has its
+/// own; callers pass that of the first message, or none. Message-based signatures are initialised like ordinary ones.
 unsafe fn start(
     library: &Library,
     session: CK_SESSION_HANDLE,
@@ -24,13 +24,13 @@ unsafe fn start(
     if given.is_null() {
         return library.stop(session, purpose);
     }
-    // SAFETY: the caller's mechanism.
+    // SAFETY: this is the caller's CK_MECHANISM pointer, which is not NULL.
     let given = unsafe { super::memory::read(given)? };
     let row = strongroom_model::mechanism::find(given.mechanism)?;
     library.start(session, purpose, row, &mut Params::None, Some(key))
 }
 
-/// The shape of a message's parameter by its length, for a session that is elsewhere.
+/// Infers the type of a message parameter from its length, for a remote session whose mechanism is not known here.
 fn shape(length: CK_ULONG) -> Result<MessageShape> {
     const GCM: usize = size_of::<CK_GCM_MESSAGE_PARAMS>();
     const CCM: usize = size_of::<CK_CCM_MESSAGE_PARAMS>();
@@ -51,11 +51,11 @@ unsafe fn read_message(
     length: CK_ULONG,
 ) -> Result<Message> {
     let shape = if is_recording() { shape(length)? } else { library.message_shape(session, purpose)? };
-    // SAFETY: the caller's parameter.
+    // SAFETY: the caller guarantees that `parameter` is valid for `length` bytes.
     unsafe { message(shape, parameter.cast(), length, purpose == Purpose::MessageEncrypt) }
 }
 
-/// Runs a step for a further part of a message. An invalid pointer ends the message, as every other error does.
+/// Processes the next part of a message. An invalid pointer ends the message, like every other error.
 fn part(
     library: &Library,
     session: CK_SESSION_HANDLE,
@@ -120,7 +120,7 @@ c_functions! {
     ) |library| {
         part(library, hSession, Purpose::MessageEncrypt, || {
             let mut message = read_message(library, hSession, Purpose::MessageEncrypt, pParameter, ulParameterLen)?;
-            // The nonce was made when the message began.
+            // The nonce was generated when the message began.
             message.fixed_bits = None;
             let last = flags & CKF_END_OF_MESSAGE != 0;
             let mut ended = false;

@@ -1,4 +1,4 @@
-//! Objects (PKCS#11 3.2 §5.7).
+//! The object management functions (PKCS#11 3.2 §5.7).
 
 use super::attributes::{Use, give, kinds, template};
 use super::memory::{write, write_list};

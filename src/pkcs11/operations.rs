@@ -1,5 +1,5 @@
-//! Encrypt, decrypt, digest, sign and verify, also with recovery and two at once (PKCS#11 3.2 §5.8 to §5.17). The
-//! functions are thin: `session` has the one life cycle behind them.
+//! The functions that encrypt, decrypt, digest, sign and verify, including those with recovery and the dual-function
+//! ones (PKCS#11 3.2 §5.8 to §5.17). They are thin wrappers: `session` implements the life cycle of all operations.
 
 use super::c_functions;
 use super::memory::{bytes, with_output};
@@ -23,28 +23,28 @@ pub(super) unsafe fn start(
         return library.stop(session, purpose);
     }
     let mut params = Params::None;
-    // SAFETY: the caller's mechanism.
+    // SAFETY: this is the caller's CK_MECHANISM pointer.
     let row = unsafe { mechanism_into(&mut params, given)? };
     let made = match key {
         Some(_) if purpose == Purpose::Encrypt => {
-            // SAFETY: the caller's mechanism.
+            // SAFETY: this is the caller's CK_MECHANISM pointer, which was read above.
             unsafe { expect_iv(given, &params)? };
             library.make_iv(session, &mut params)?
         }
         _ => None,
     };
     library.start(session, purpose, row, &mut params, key)?;
-    // SAFETY: the caller's mechanism, whose IV has as many bytes.
+    // SAFETY: this is the caller's CK_MECHANISM pointer, whose IV buffer has the length of the generated IV.
     made.map_or(Ok(()), |iv| unsafe { give_iv(given, &iv) })
 }
 
-/// Digests and signatures take parts in and return nothing for them.
+/// Adds input to a digest or a signature, which produces no output.
 fn absorb(library: &Library, session: CK_SESSION_HANDLE, purpose: Purpose, part: &[u8]) -> Result<()> {
     library.update(session, purpose, part, &mut Output { buffer: None, length: 0 })
 }
 
-/// Runs a step of operations. An invalid pointer ends them, as every error but a short buffer does. This happens
-/// here, because such a call never reaches the step itself.
+/// Runs one step of these operations. An invalid pointer ends them, like every error except a short buffer. That is
+/// done here, because such a call never reaches the session layer.
 fn step(
     library: &Library,
     session: CK_SESSION_HANDLE,
@@ -54,14 +54,14 @@ fn step(
     work().inspect_err(|error| {
         if *error == Error::ArgumentsBad {
             for purpose in purposes {
-                // Fails for a session that is closed, which has no operations.
+                // This fails only for a closed session, which has no operations.
                 let _ = library.stop(session, *purpose);
             }
         }
     })
 }
 
-/// Each macro below defines the C functions of one shape. A row gives a function's purpose and name.
+/// Each macro below defines the C functions with one signature. A row gives a function's purpose and name.
 macro_rules! inits {
     ($($purpose:ident $name:ident;)*) => {
         c_functions! {$(
@@ -143,7 +143,7 @@ absorbers! {
     Sign C_SignUpdate;
 }
 
-/// Functions for a cipher and a second operation that takes in the plaintext.
+/// The dual-function calls: a cipher, and a second operation that processes the plaintext.
 macro_rules! duals {
     ($($cipher:ident $beside:ident $name:ident;)*) => {
         c_functions! {$(

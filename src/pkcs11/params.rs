@@ -1,4 +1,5 @@
-//! Reads mechanism parameters. The mechanism's row names the shape of its parameter.
+//! Parses mechanism parameters from the caller's memory. The mechanism table specifies which structure each mechanism
+//! takes.
 
 mod cloudhsm;
 mod ike;
@@ -20,7 +21,7 @@ use strongroom_crypto::derive::Agreement;
 use strongroom_model::mechanism::params::{Input, Iv, Prf};
 use strongroom_model::mechanism::{self, Mechanism, Params, Shape};
 
-/// CK_GCM_PARAMS before it got the field ulIvBits: some clients still send it.
+/// CK_GCM_PARAMS without the field ulIvBits, an older layout that some clients still use.
 #[repr(C)]
 #[derive(Clone, Copy)]
 struct ShortGcmParams {
@@ -31,8 +32,8 @@ struct ShortGcmParams {
     ulTagBits: CK_ULONG,
 }
 
-/// The numbers of a hash: as a mechanism, as a mask generator, as a key derivation function by X9.63 and in one
-/// step, and as HMAC.
+/// The PKCS#11 identifiers of a hash: as a mechanism, as an MGF, as an X9.63 KDF, as a one-step KDF, and as an HMAC
+/// mechanism.
 struct HashRow(
     CK_MECHANISM_TYPE,
     Option<CK_RSA_PKCS_MGF_TYPE>,
@@ -135,7 +136,7 @@ fn mgf(id: CK_RSA_PKCS_MGF_TYPE) -> Result<Hash> {
     found(|row| row.1 == Some(id))
 }
 
-/// The pseudo-random function for the number of its MAC mechanism.
+/// Maps a MAC mechanism to its pseudo-random function.
 fn prf(id: CK_MECHANISM_TYPE) -> Result<Prf> {
     if id == CKM_AES_CMAC { Ok(Prf::AesCmac) } else { found(|row| row.4 == id).map(Prf::Hmac) }
 }
@@ -148,23 +149,23 @@ fn ecdh_kdf(id: CK_EC_KDF_TYPE) -> Result<Option<Agreement>> {
     x963.or_else(|_| found(|row| row.3 == Some(id)).map(Agreement::OneStep)).map(Some)
 }
 
-/// Reads a CK_MECHANISM: its row and its parameter, as owned values.
+/// Reads a CK_MECHANISM. Returns its entry in the mechanism table, and its parameter as an owned value.
 ///
 /// # Safety
-/// `given` is NULL or points to a mechanism whose parameter is as long as it says.
+/// `input` is NULL or points to a mechanism whose parameter is valid for `ulParameterLen` bytes.
 pub unsafe fn mechanism(given: *const CK_MECHANISM) -> Result<(&'static Mechanism, Params)> {
     let mut params = Params::None;
-    // SAFETY: passed on.
+    // SAFETY: `mechanism_into` has the same requirements as this function.
     let row = unsafe { mechanism_into(&mut params, given)? };
     Ok((row, params))
 }
 
-/// As [`mechanism`], but writes the parameter to its final place: moving it costs as much as reading it.
+/// Like [`mechanism`], but writes the parameter in place, because moving it costs as much as reading it.
 ///
 /// # Safety
 /// As for [`mechanism`].
 pub unsafe fn mechanism_into(params: &mut Params, given: *const CK_MECHANISM) -> Result<&'static Mechanism> {
-    // SAFETY: passed on.
+    // SAFETY: the caller guarantees that the mechanism and its parameter are valid.
     unsafe {
         let place = given;
         let given = read(place)?;
@@ -192,7 +193,7 @@ unsafe fn inner(pointer: *const u8, length: CK_ULONG) -> Result<Vec<u8>> {
     if length > LARGEST {
         return Err(Error::MechanismParamInvalid);
     }
-    // SAFETY: passed on.
+    // SAFETY: the caller guarantees that `pointer` is NULL or valid for `length` bytes.
     unsafe { bytes(pointer, length) }.map(<[u8]>::to_vec).map_err(|_| Error::MechanismParamInvalid)
 }
 
@@ -201,10 +202,10 @@ fn small(number: CK_ULONG) -> Result<usize> {
 }
 
 unsafe fn fill(out: &mut Params, shape: Shape, pointer: *const u8, length: CK_ULONG) -> Result<()> {
-    // SAFETY: passed on.
+    // SAFETY: the caller guarantees that the parameter and the pointers in it are valid.
     unsafe {
         match shape {
-            // Programs leave both fields uninitialised, so they mean nothing and the pointer may be invalid.
+            // Without a parameter, programs leave both fields uninitialised, so they are ignored.
             Shape::None => *out = Params::None,
             Shape::OptionalIv(_) | Shape::Eddsa | Shape::SignContext if pointer.is_null() => {
                 *out = Params::None;
@@ -218,7 +219,8 @@ unsafe fn fill(out: &mut Params, shape: Shape, pointer: *const u8, length: CK_UL
 }
 
 unsafe fn params(shape: Shape, pointer: *const u8, length: CK_ULONG) -> Result<Params> {
-    // SAFETY: the caller's promises, passed on; each structure is read whole and by value.
+    // SAFETY: the caller guarantees that the parameter and the pointers in it are valid; each structure is copied
+    // whole.
     unsafe {
         match shape {
             Shape::OptionalIv(_) | Shape::Eddsa | Shape::SignContext if length == 0 => Ok(Params::None),
@@ -335,13 +337,12 @@ unsafe fn params(shape: Shape, pointer: *const u8, length: CK_ULONG) -> Result<P
     }
 }
 
-/// The data that both sides add to a key derivation function. CKD_NULL is no such function and takes none: its
-/// pointer is not read.
+/// Reads the shared data of an ECDH key derivation function. CKD_NULL takes none, so the pointer is then not read.
 unsafe fn shared(kdf: Option<Agreement>, pointer: *const u8, length: CK_ULONG) -> Result<Vec<u8>> {
     if kdf.is_none() && length > 0 {
         return Err(Error::MechanismParamInvalid);
     }
-    // SAFETY: passed on.
+    // SAFETY: the caller guarantees that `pointer` is NULL or valid for `length` bytes.
     unsafe { inner(pointer, length) }
 }
 
@@ -350,7 +351,7 @@ unsafe fn chacha20(given: CK_CHACHA20_PARAMS) -> Result<Params> {
     if !matches!(given.blockCounterBits, 32 | 64) || !matches!(given.ulNonceBits, 64 | 96 | 192) {
         return Err(Error::MechanismParamInvalid);
     }
-    // SAFETY: passed on.
+    // SAFETY: the caller guarantees that both pointers are valid for their lengths.
     let (counter, nonce) = unsafe {
         (inner(given.pBlockCounter, given.blockCounterBits / 8)?, inner(given.pNonce, given.ulNonceBits / 8)?)
     };
@@ -363,7 +364,7 @@ unsafe fn short_nonce(pointer: *const u8, length: CK_ULONG) -> Result<[u8; 12]> 
     if !matches!(length, 12 | 96) {
         return Err(Error::MechanismParamInvalid);
     }
-    // SAFETY: passed on.
+    // SAFETY: the caller guarantees that `pointer` is NULL or points to the nonce.
     let bytes = unsafe { inner(pointer, 12)? };
     bytes[..].try_into().map_err(|_| Error::MechanismParamInvalid)
 }
@@ -378,7 +379,7 @@ unsafe fn sign_context(
     if hedge > CKH_DETERMINISTIC_REQUIRED {
         return Err(Error::MechanismParamInvalid);
     }
-    // SAFETY: passed on.
+    // SAFETY: the caller guarantees that `context` is NULL or valid for `length` bytes.
     let context = unsafe { inner(context, length)? };
     Ok(Params::SignContext { deterministic: hedge == CKH_DETERMINISTIC_REQUIRED, context, hash })
 }
@@ -390,47 +391,47 @@ unsafe fn oaep(given: CK_RSA_PKCS_OAEP_PARAMS) -> Result<(Hash, Hash, Vec<u8>)> 
     if !labelled && (given.source != 0 || given.ulSourceDataLen != 0) {
         return Err(Error::MechanismParamInvalid);
     }
-    // SAFETY: passed on.
+    // SAFETY: the caller guarantees that the source data is valid for its length.
     let label = unsafe { inner(given.pSourceData.cast(), given.ulSourceDataLen)? };
     Ok((hash(given.hashAlg)?, mgf(given.mgf)?, label))
 }
 
-/// Where the IV of AES-GCM is.
+/// Returns the pointer to the caller's AES-GCM IV.
 ///
 /// # Safety
-/// `given` is a mechanism that was read before, with a GCM parameter.
+/// `input` is a mechanism that was read before, with a GCM parameter.
 unsafe fn iv_place(given: *const CK_MECHANISM) -> Result<*mut CK_BYTE> {
-    // SAFETY: passed on; the pointer to the IV is the first field of both structures.
+    // SAFETY: the mechanism has a GCM parameter, and the IV pointer is the first field of both layouts.
     unsafe { read(read(given)?.pParameter.cast::<*mut CK_BYTE>().cast_const()) }
 }
 
-/// Announces [`give_iv`], for an encryption with this parameter.
+/// Declares, for a remote call, the IV that [`write_iv`] will write for an encryption with this parameter.
 ///
 /// # Safety
-/// `given` is a mechanism that was read before.
+/// `input` is a mechanism that was read before.
 pub unsafe fn expect_iv(given: *const CK_MECHANISM, params: &Params) -> Result<()> {
     if let Params::Gcm { iv, .. } = params
         && is_recording()
         && params.has_blank_iv()
     {
-        // SAFETY: passed on.
+        // SAFETY: the mechanism was read before, and has a GCM parameter.
         expect_also(unsafe { iv_place(given)? }, iv.len());
     }
     Ok(())
 }
 
-/// Writes the IV that the token made over the caller's.
+/// Writes the IV that the token generated into the caller's IV buffer.
 ///
 /// # Safety
-/// `given` is a mechanism that was read before, with a GCM parameter whose IV is as long as `made`.
+/// `input` is a mechanism that was read before, with a GCM parameter whose IV is as long as `generated`.
 pub unsafe fn give_iv(given: *const CK_MECHANISM, made: &[u8]) -> Result<()> {
-    // SAFETY: passed on.
+    // SAFETY: the caller guarantees that the IV buffer has this length.
     unsafe { room(iv_place(given)?, made.len() as CK_ULONG)?.copy_from_slice(made) };
     Ok(())
 }
 
 unsafe fn gcm(out: &mut Params, pointer: *const u8, length: CK_ULONG) -> Result<()> {
-    // SAFETY: passed on; the length shows which of the two structures it is.
+    // SAFETY: the caller guarantees that the parameter is valid; its length identifies the layout.
     unsafe {
         let (iv, iv_length, aad, aad_length, tag_bits) = if length == size_of::<ShortGcmParams>() as CK_ULONG
         {

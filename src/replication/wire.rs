@@ -1,11 +1,12 @@
-//! The keys and the form of values in etcd. Each value is encrypted for the members, and signed by the member that
-//! wrote it. Both are bound to the token and to the key in etcd.
+//! The format of keys and values in etcd. Each value is encrypted for the members, and signed by the member that wrote
+//! it. Both the encryption and the signature are bound to the token and to the etcd key.
 //!
-//! A value has the member's id (16 bytes), an Ed25519 signature (64), from epoch 2 on the epoch's number (u32 LE), and
-//! the encrypted content as made by [`Store::seal_for`]. Below the configured prefix and the token's id, keys are
-//! `m/ID` for members, `e/ID` for epochs and `r/ID` for all other records. `status/`, `join/` and `welcome/` lie beside
-//! them. Records of members and epochs belong to no epoch, so that every member can read them, whatever epoch secrets
-//! it has.
+//! A value consists of the member's id (16 bytes), an Ed25519 signature (64 bytes), from epoch 2 on the epoch's number
+//! (u32 LE), and the content as encrypted by [`Store::seal_for`].
+//!
+//! Under the configured prefix and the token's id, the keys are `m/ID` for members, `e/ID` for epochs and `r/ID` for
+//! all other records. `status/`, `join/` and `welcome/` are directly under the configured prefix. Member and epoch
+//! records belong to no epoch, so that every member can read them, whichever epoch secrets it has.
 
 use super::engine::Seen;
 use std::collections::BTreeMap;
@@ -18,26 +19,26 @@ use strongroom_model::Id;
 use strongroom_token::store::{Kind, ReadRecords, RecordRow, Store};
 
 const SEALED: &str = "strongroom cluster";
-/// The beginning of what is signed. Values with an epoch number use the second one.
+/// The domain separation prefixes of signed data. Values with an epoch number use the second one.
 const SIGNED: [&[u8]; 2] = [b"strongroom cluster 1\n", b"strongroom cluster 2\n"];
-/// The form of a record's content.
+/// The format version of a record's plaintext.
 const FORM: u8 = 1;
 const SIGNATURE: usize = 64;
-/// From this number on, it is faster to check signatures together.
+/// The minimum number of signatures for which batch verification is faster.
 const TOGETHER: usize = 4;
-/// From this number on, two threads check them.
+/// The minimum number of signatures that are verified on two threads.
 const SHARED: usize = 200;
 
-/// Why a value is refused.
+/// The reason why a value from etcd is rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// No member wrote it like this.
+    /// The value is corrupt or forged: no member wrote it like this under this key.
     Broken(&'static str),
-    /// Signed by somebody who is not known here as a member (yet).
+    /// The signer is not known here as a member, or not yet.
     Stranger(Id),
     /// Signed by a host that was removed.
     Removed(Id),
-    /// Signed and encrypted by a member, in a form that this version does not know.
+    /// Signed and encrypted by a member, but in a format that this version does not know.
     Newer,
     /// Signed by a member, and encrypted under an epoch whose secret this host does not have (yet).
     Later(u32),
@@ -55,7 +56,7 @@ impl fmt::Display for Refusal {
     }
 }
 
-/// The keys in etcd of everything that belongs to a token.
+/// Builds and parses the etcd keys of one token.
 #[derive(Clone)]
 pub struct Places {
     prefix: String,
@@ -100,13 +101,13 @@ impl Places {
         [folder, id.to_string().into_bytes()].concat()
     }
 
-    /// The key of a record. What is left of a removed member stays where the member's record was.
+    /// The etcd key of a record. The tombstone of a removed member keeps the key of the member's record.
     pub fn of_record(&self, whole: &RecordRow) -> Vec<u8> {
         let header = &whole.record.header;
         self.of(if header.was(Kind::Member) { Kind::Member } else { header.kind }, header.id)
     }
 
-    /// The id at the end of a record's key.
+    /// Parses the record id from an etcd key. Returns `None` if it is not a record key of this token.
     pub fn id(&self, key: &[u8]) -> Option<Id> {
         self.folders.iter().find_map(|folder| key.strip_prefix(&folder[..])).and_then(Id::named)
     }
@@ -120,8 +121,8 @@ impl Places {
     }
 }
 
-/// Where hosts ask to join, and where they find the answer. These keys have no token id: hosts learn it from the
-/// answer.
+/// The prefix of join requests. The keys of join requests and responses contain no token id, because a new host learns
+/// it from the response.
 pub fn requests(prefix: &str) -> Vec<u8> {
     format!("{prefix}join/").into_bytes()
 }
@@ -134,7 +135,7 @@ pub fn answer(prefix: &str, fingerprint: &str) -> Vec<u8> {
     format!("{prefix}welcome/{fingerprint}").into_bytes()
 }
 
-/// The member that signs this host's values.
+/// This host's member id, and the private key that signs its values.
 pub struct Signer {
     pub id: Id,
     pub key: PrivateKey,
@@ -145,7 +146,7 @@ fn statement(token: Id, key: &[u8], tail: &[u8], says_epoch: bool) -> Vec<u8> {
     [begin, &token.0, &(key.len() as u32).to_le_bytes(), key, tail].concat()
 }
 
-/// Tells if this is the key of a member's or an epoch's record. These records belong to no epoch.
+/// Whether this is the key of a member or epoch record. These records belong to no epoch.
 fn is_standing(key: &[u8]) -> bool {
     let folder = key.rsplit(|byte| *byte == b'/').nth(1);
     folder == Some(b"m") || folder == Some(b"e")
@@ -164,19 +165,20 @@ pub fn pack(store: &Store, signer: &Signer, key: &[u8], plain: &[u8]) -> Result<
     Ok([&signer.id.0[..], &signature, &tail].concat())
 }
 
-/// The epoch number at the beginning of `tail`. `None` if it cannot be one: values of epoch 1 have no number there.
+/// Parses the epoch number at the start of `tail`. Returns `None` if it cannot be one; values of epoch 1 have no
+/// number.
 fn marked(tail: &[u8]) -> Option<u32> {
     tail.first_chunk().map(|number| u32::from_le_bytes(*number)).filter(|number| *number > 1)
 }
 
-/// Whether a value is marked as encrypted under the present epoch. Does not check whether it is valid.
+/// Whether a value claims to be encrypted under the current epoch. Does not verify it.
 pub fn is_present(store: &Store, key: &[u8], value: &[u8]) -> bool {
     let present = store.ring().present();
     let marked = parts(value).and_then(|(.., tail)| marked(tail));
     is_standing(key) || present == 1 || marked == Some(present)
 }
 
-/// The decrypted content, and whether the value has an epoch number.
+/// Decrypts a value. Returns the plaintext, and whether the value has an epoch number.
 fn open(store: &Store, key: &[u8], tail: &[u8]) -> Option<(Secret, bool)> {
     if is_standing(key) {
         return Some((store.open_for((SEALED, None), key, tail)?, false));
@@ -186,12 +188,12 @@ fn open(store: &Store, key: &[u8], tail: &[u8]) -> Option<(Secret, bool)> {
     marked.map(|plain| (plain, true)).or_else(first)
 }
 
-/// A record's content before encryption: its form (1 byte), then the record's bytes.
+/// Encodes a record's plaintext: the format version (1 byte), then the record.
 pub fn plain(row: &RecordRow) -> Vec<u8> {
     [&[FORM][..], &row.encode()].concat()
 }
 
-/// A value's signer, its signature, and everything after that.
+/// Splits a value into its signer, its signature, and the rest.
 fn parts(value: &[u8]) -> Option<(Id, &[u8; SIGNATURE], &[u8])> {
     let (signer, rest) = value.split_first_chunk()?;
     let (signature, sealed) = rest.split_first_chunk()?;
@@ -209,8 +211,8 @@ fn all_good(signed: &[Signed<'_>]) -> bool {
     })
 }
 
-/// Checks the signatures of many values together. For each value with a good one, returns whether the signed data has
-/// an epoch number. `None`: this value must be checked by itself.
+/// Batch-verifies the signatures of many values. For each value with a valid one, returns whether the signed data has
+/// an epoch number. `None` means that the value must be verified individually.
 pub fn signed_together(store: &Store, signers: &BTreeMap<Id, [u8; 32]>, seen: &[&Seen]) -> Vec<Option<bool>> {
     let (token, present, mut statements) = (store.token_id(), store.ring().present(), Vec::new());
     for (number, Seen { key, value, .. }) in seen.iter().enumerate() {
@@ -230,7 +232,7 @@ pub fn signed_together(store: &Store, signers: &BTreeMap<Id, [u8; 32]>, seen: &[
     good
 }
 
-/// Checks and decrypts a value that a member wrote.
+/// Verifies and decrypts a value that a member wrote.
 pub fn unpack(
     store: &Store,
     signers: &BTreeMap<Id, [u8; 32]>,
@@ -240,7 +242,7 @@ pub fn unpack(
     unpack_signed(store, signers, (key, None), value)
 }
 
-/// `signed`: the result of `signed_together` for this value.
+/// Like `unpack`. `signed` is the result of `batch_verify` for this value.
 fn unpack_signed(
     store: &Store,
     signers: &BTreeMap<Id, [u8; 32]>,
@@ -257,8 +259,8 @@ fn unpack_signed(
     if public.is_none() && store.is_gone(signer).unwrap_or(false) {
         return Err(Refusal::Removed(signer));
     }
-    // Decrypts before it looks for the signer. Values of another cluster fail here, and "not of this cluster" helps
-    // more than an unknown id.
+    // Decrypt before checking that the signer is known. Values of another cluster fail here, and "not of this cluster"
+    // is a more helpful error than an unknown id.
     let Some((plain, says_epoch)) = open(store, key, tail) else {
         let later = marked(tail).filter(|number| *number > store.ring().present());
         return Err(match later.filter(|_| public.is_some_and(|public| is_signed(public, true))) {
@@ -273,7 +275,7 @@ fn unpack_signed(
     Ok(plain)
 }
 
-/// Checks and decrypts a record that a member wrote.
+/// Verifies and decrypts a record that a member wrote.
 pub fn unpack_record(
     store: &Store,
     signers: &BTreeMap<Id, [u8; 32]>,
@@ -283,7 +285,7 @@ pub fn unpack_record(
     unpack_signed_record(store, signers, (place.0, place.1, None), value)
 }
 
-/// `signed`: the result of `signed_together` for this value.
+/// Like `unpack_record`. `signed` is the result of `batch_verify` for this value.
 pub fn unpack_signed_record(
     store: &Store,
     signers: &BTreeMap<Id, [u8; 32]>,
@@ -347,7 +349,8 @@ mod tests {
         for length in [0, 15, 79, 80, 111, value.len() - 1] {
             assert!(matches!(take(&key, &value[..length]), Err(Refusal::Broken(_))), "{length} bytes");
         }
-        // Under another key, as another kind, by a stranger, in a later form, and of another token.
+        // Rejected: under another key, as another kind, from an unknown signer, in a newer format, and of another
+        // token.
         let elsewhere = places.of(Kind::Object, Id([6; 16]));
         assert!(matches!(take(&elsewhere, &value), Err(Refusal::Broken(_))));
         let moved = pack(&store, &member, &elsewhere, &plain(&whole)).unwrap();
@@ -427,14 +430,15 @@ mod tests {
             assert!(!is_present(&store, &key, value));
         }
         assert_eq!(take(&by_him), Err(Refusal::Removed(out.id)));
-        // The removed host cannot read new values, and names the epoch that it lacks. It can read who the members are.
+        // The removed host cannot decrypt new values, and reports the epoch that it lacks. It can still read member
+        // records.
         let present = pack(&store, &member, &key, &plain).unwrap();
         assert!(take(&present).is_ok() && is_present(&store, &key, &present));
         let his_view = BTreeMap::from([(member.id, public)]);
         assert_eq!(unpack(&kept, &his_view, &key, &present), Err(Refusal::Later(2)));
         let members = pack(&store, &member, &standing, b"").unwrap();
         assert!(unpack(&kept, &his_view, &standing, &members).is_ok());
-        // A member's value has a record of an epoch that is over. Nobody could open that record.
+        // A member's value contains a record of an expired epoch, which no host could decrypt.
         let taken = |plain: &[u8]| {
             let value = pack(&store, &member, &key, plain).unwrap();
             unpack_record(&store, &signers, (&places, &key), &value)
@@ -476,7 +480,7 @@ mod tests {
         let few = page.split_off(3);
         assert_eq!(say(&page), [None; 3], "too few to be worth it");
         page.extend(few);
-        // After one wrong signature, each value must be checked by itself.
+        // One invalid signature fails the batch, so each value must be verified individually.
         if let Some(value) = &mut page[4].value {
             value[90] ^= 1;
         }

@@ -36,7 +36,7 @@ const PRF_CONTEXT: CK_ULONG = 6;
 const DKM_FORMAT: CK_ULONG = 7;
 
 pub unsafe fn kdf(given: KdfParams) -> Result<Params> {
-    // SAFETY: the caller's promises, passed on.
+    // SAFETY: the caller guarantees that the pointers in the parameter are valid.
     unsafe {
         let listed = list(given.pDataParams, given.ulNumberOfDataParams)?;
         let one = |kind| {
@@ -59,7 +59,7 @@ pub unsafe fn kdf(given: KdfParams) -> Result<Params> {
 
 unsafe fn field(given: &CK_PRF_DATA_PARAM) -> Result<KdfField> {
     let (pointer, length) = (given.pValue.cast::<u8>().cast_const(), given.ulValueLen);
-    // SAFETY: the caller's promises, passed on; each structure is read whole and by value.
+    // SAFETY: the caller guarantees that the field's value is valid for its length; each structure is copied whole.
     unsafe {
         Ok(match given.type_ {
             ITERATION_VARIABLE | COUNTER_FORMAT => {

@@ -1,4 +1,4 @@
-//! The parameters of IKE's mechanisms.
+//! Parses the parameters of the IKE key derivation mechanisms.
 
 use super::{inner, prf, structure};
 use cryptoki_sys::*;
@@ -15,7 +15,7 @@ fn secret() -> Template {
     vec![(CKA_KEY_TYPE, Value::Ulong(CKK_GENERIC_SECRET))]
 }
 
-/// The template of a key for the pseudo-random function itself. Only one key type fits it.
+/// Returns the template of a key for the pseudo-random function itself. Only one key type fits it.
 fn own_type(id: CK_MECHANISM_TYPE) -> Result<Template> {
     let types = mechanism::find(id)?.keys;
     let own = types.iter().find(|kind| **kind != CKK_GENERIC_SECRET).ok_or(Error::MechanismParamInvalid)?;
@@ -26,24 +26,25 @@ fn own_type(id: CK_MECHANISM_TYPE) -> Result<Template> {
     Ok(usual)
 }
 
-/// The key that a handle names, if the flag beside it is set.
+/// Returns the key with this handle if its presence flag is set.
 fn optional(there: CK_BBOOL, handle: CK_OBJECT_HANDLE) -> Vec<Input> {
     if there == CK_FALSE { Vec::new() } else { vec![Input::Key(handle)] }
 }
 
-/// Joins two values that IKE's peers have exchanged. Neither may be empty.
+/// Concatenates two values that the IKE peers have exchanged. Neither may be empty.
 unsafe fn exchanged(one: (*mut u8, CK_ULONG), other: (*mut u8, CK_ULONG)) -> Result<Vec<u8>> {
-    // SAFETY: the caller's promises, passed on.
+    // SAFETY: the caller guarantees that both pointers are valid for their lengths.
     let both = unsafe { [inner(one.0, one.1)?, inner(other.0, other.1)?] };
     if both.iter().any(Vec::is_empty) { Err(Error::MechanismParamInvalid) } else { Ok(both.concat()) }
 }
 
-/// Reads the structure that a shape stands for.
+/// Reads the IKE parameter structure that `shape` selects.
 ///
 /// # Safety
 /// As for [`super::mechanism`].
 pub unsafe fn params(shape: Shape, pointer: *const u8, length: CK_ULONG) -> Result<Params> {
-    // SAFETY: the caller's promises, passed on; each structure is read whole and by value.
+    // SAFETY: the caller guarantees that the parameter and the pointers in it are valid; each structure is copied
+    // whole.
     let ike = unsafe {
         match shape {
             Shape::IkePrf => {

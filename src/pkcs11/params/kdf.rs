@@ -11,11 +11,11 @@ use strongroom_crypto::{Hash, Secret};
 use strongroom_model::mechanism::params::{Input, Kdf, KdfField};
 use strongroom_model::mechanism::{Params, Shape};
 
-/// The most fields, and the most further keys, of one call.
+/// The maximum number of data fields, and of additional derived keys, in one call.
 const MOST: CK_ULONG = 64;
 
 pub unsafe fn hkdf(given: CK_HKDF_PARAMS) -> Result<Params> {
-    // SAFETY: the caller's promises, passed on.
+    // SAFETY: the caller guarantees that the pointers in the parameter are valid.
     unsafe {
         let extract = given.bExtract != 0;
         let salt = match given.ulSaltType {
@@ -41,7 +41,7 @@ unsafe fn structure_of(
     pointer: *const u8,
     length: CK_ULONG,
 ) -> Result<CK_SP800_108_FEEDBACK_KDF_PARAMS> {
-    // SAFETY: the caller's promises, passed on.
+    // SAFETY: the caller guarantees that `pointer` is NULL or valid for `length` bytes.
     unsafe {
         if shape == Shape::FeedbackKdf {
             return structure(pointer, length);
@@ -64,12 +64,12 @@ pub unsafe fn list<T: Copy>(first: *const T, count: CK_ULONG) -> Result<Vec<T>> 
     if count > MOST || (first.is_null() && count > 0) {
         return Err(Error::MechanismParamInvalid);
     }
-    // SAFETY: the caller's list has so many items.
+    // SAFETY: the caller guarantees that the list has `count` items.
     (0..count as usize).map(|place| unsafe { read(first.wrapping_add(place)) }).collect()
 }
 
 pub unsafe fn sp800_108(shape: Shape, pointer: *const u8, length: CK_ULONG) -> Result<Params> {
-    // SAFETY: the caller's promises, passed on.
+    // SAFETY: the caller guarantees that the parameter and the pointers in it are valid.
     unsafe {
         let given = structure_of(shape, pointer, length)?;
         let fields = list(given.pDataParams, given.ulNumberOfDataParams)?;
@@ -93,7 +93,7 @@ pub unsafe fn sp800_108(shape: Shape, pointer: *const u8, length: CK_ULONG) -> R
 
 unsafe fn field(given: &CK_PRF_DATA_PARAM) -> Result<KdfField> {
     let (pointer, length) = (given.pValue.cast::<u8>().cast_const(), given.ulValueLen);
-    // SAFETY: the caller's promises, passed on; each structure is read whole and by value.
+    // SAFETY: the caller guarantees that the field's value is valid for its length; each structure is copied whole.
     unsafe {
         let counter = || {
             let format: CK_SP800_108_COUNTER_FORMAT = structure(pointer, length)?;
@@ -125,7 +125,7 @@ pub fn of_segments(method: CK_SP800_108_DKM_LENGTH_METHOD) -> Result<bool> {
     }
 }
 
-/// The format of a number that takes 1 to `most` whole bytes.
+/// Returns the encoding of an integer field, which must be 1 to `max_bytes` whole bytes wide.
 pub fn number(little: CK_BBOOL, bits: CK_ULONG, most: usize) -> Result<Number> {
     let bytes = small(bits)? / 8;
     if bits.is_multiple_of(8) && (1..=most).contains(&bytes) {
@@ -134,12 +134,13 @@ pub fn number(little: CK_BBOOL, bits: CK_ULONG, most: usize) -> Result<Number> {
     Err(Error::MechanismParamInvalid)
 }
 
-/// Writes the handles of further keys where the caller wants them. Zero marks the key whose template was at fault.
+/// Writes the handles of the additional derived keys to the caller's pointers. Zero marks the key whose template caused
+/// an error.
 ///
 /// # Safety
-/// `given` is a mechanism that was read before.
+/// `input` is a mechanism that was read before.
 pub unsafe fn give_handles(given: *const CK_MECHANISM, which: impl Fn(usize) -> Option<u64>) -> Result<()> {
-    // SAFETY: passed on; what is read again was checked when it was read first.
+    // SAFETY: the caller guarantees that the mechanism is valid; its parameter was checked when it was first read.
     unsafe {
         let given = read(given)?;
         let shape = match strongroom_model::mechanism::find(given.mechanism)?.params {
@@ -172,7 +173,7 @@ const PBKDF2_PRFS: &[(CK_PKCS5_PBKD2_PSEUDO_RANDOM_FUNCTION_TYPE, Hash)] = &[
 /// maps, so the number shows which it is.
 pub unsafe fn pbkdf2(given: CK_PKCS5_PBKD2_PARAMS2) -> Result<Params> {
     const LOWEST_ADDRESS: CK_ULONG = 1 << 16;
-    // SAFETY: the caller's promises, passed on.
+    // SAFETY: the caller guarantees that the pointers in the parameter are valid.
     unsafe {
         let prf = PBKDF2_PRFS.iter().find(|(number, _)| *number == given.prf);
         let (_, hash) = prf.ok_or(Error::MechanismParamInvalid)?;

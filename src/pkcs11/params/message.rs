@@ -1,5 +1,5 @@
-//! The parameters of single messages. They point to a nonce and a tag in the caller's memory, which are read before
-//! the work and written after it.
+//! The per-message parameters of AEAD mechanisms. They point to a nonce and a tag in the caller's memory, which are
+//! read before the operation and written after it.
 
 use super::{inner, short_nonce, small, structure};
 use crate::memory::{read, room};
@@ -9,7 +9,7 @@ use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::mechanism::{self, Mechanism, Message, MessageShape};
 
-/// Where the nonce and the tag are, and what the parameter says about them.
+/// The caller's nonce and tag buffers, and the parameter's other fields.
 struct Place {
     nonce: *mut CK_BYTE,
     nonce_length: CK_ULONG,
@@ -22,7 +22,7 @@ struct Place {
 }
 
 unsafe fn place(shape: MessageShape, pointer: *const u8, length: CK_ULONG) -> Result<Place> {
-    // SAFETY: the caller's promises, passed on; each structure is read whole and by value.
+    // SAFETY: the caller guarantees that the parameter is valid for its length; each structure is copied whole.
     unsafe {
         Ok(match shape {
             MessageShape::Gcm => {
@@ -52,8 +52,8 @@ unsafe fn place(shape: MessageShape, pointer: *const u8, length: CK_ULONG) -> Re
                     data_length: given.ulDataLen,
                 }
             }
-            // The structure has no field for a generator, so the caller makes the nonce. Its length is in bits or
-            // in bytes.
+            // The structure has no field for a generator, so the caller supplies the nonce. Its length may be in bits
+            // or in bytes.
             MessageShape::ChaCha20Poly1305 => {
                 let given: CK_SALSA20_CHACHA20_POLY1305_MSG_PARAMS = structure(pointer, length)?;
                 short_nonce(given.pNonce, given.ulNonceLen)?;
@@ -71,11 +71,11 @@ unsafe fn place(shape: MessageShape, pointer: *const u8, length: CK_ULONG) -> Re
     }
 }
 
-/// Reads a message's parameter. `encrypts`: the token makes the tag, and the nonce if the parameter asks for it.
+/// Reads a message's parameter. If `encrypts`, the token generates the tag, and also the nonce if the parameter
+/// requests that.
 ///
 /// # Safety
-/// `pointer` is NULL or points to as many bytes as `length` says. The structure there points to as many bytes as
-/// its own lengths say.
+/// `pointer` is NULL or valid for `length` bytes. The pointers in that structure are valid for their lengths.
 pub unsafe fn message(
     shape: MessageShape,
     pointer: *const u8,
@@ -83,7 +83,7 @@ pub unsafe fn message(
     encrypts: bool,
 ) -> Result<Message> {
     const LONGEST_TAG: usize = 16;
-    // SAFETY: passed on.
+    // SAFETY: the caller guarantees that the parameter and the pointers in it are valid.
     unsafe {
         let place = place(shape, pointer, length)?;
         if place.nonce.is_null() || place.tag.is_null() || place.tag_length > LONGEST_TAG {
@@ -108,16 +108,15 @@ pub unsafe fn message(
     }
 }
 
-/// The row of a CK_MECHANISM whose parameter describes a message, and that message. `MechanismInvalid` if the
-/// mechanism takes no messages.
+/// Reads a CK_MECHANISM with a per-message parameter. Returns `MechanismInvalid` if the mechanism is not message-based.
 ///
 /// # Safety
-/// `given` is NULL or points to a mechanism; its parameter is as [`message`] asks.
+/// `input` is NULL or points to a mechanism whose parameter meets the requirements of [`message`].
 pub unsafe fn message_mechanism(
     given: *const CK_MECHANISM,
     encrypts: bool,
 ) -> Result<(&'static Mechanism, Message)> {
-    // SAFETY: passed on.
+    // SAFETY: the caller guarantees that the mechanism and its parameter are valid.
     unsafe {
         let place = given;
         let given = read(place)?;
@@ -129,17 +128,17 @@ pub unsafe fn message_mechanism(
     }
 }
 
-/// Reads CK_GCM_WRAP_PARAMS or CK_CCM_WRAP_PARAMS, by which callers of C_WrapKey and C_UnwrapKey say who makes the
-/// nonce. Returns the mechanism's row, the message that the key is, and the additional data. `None` if the
-/// mechanism takes no messages, or has another parameter.
+/// Reads CK_GCM_WRAP_PARAMS or CK_CCM_WRAP_PARAMS, with which callers of C_WrapKey and C_UnwrapKey choose whether the
+/// token generates the nonce. Returns the mechanism, the message parameter for the key, and the AAD. Returns `None` if
+/// the mechanism is not message-based, or has another parameter.
 ///
 /// # Safety
-/// `given` is NULL or points to a mechanism whose parameter is as long as it says.
+/// `input` is NULL or points to a mechanism whose parameter is valid for its length.
 pub unsafe fn wrapping(
     given: *const CK_MECHANISM,
     wraps: bool,
 ) -> Result<Option<(&'static Mechanism, Message, Vec<u8>)>> {
-    // SAFETY: passed on; each structure is read whole and by value.
+    // SAFETY: the caller guarantees that the mechanism and its parameter are valid; each structure is copied whole.
     unsafe {
         let place = given;
         let given = read(place)?;
@@ -191,12 +190,12 @@ pub unsafe fn wrapping(
     }
 }
 
-/// Writes the nonce that the token made for [`wrapping`].
+/// Writes the nonce that the token generated into the parameter that [`read_wrap_params`] read.
 ///
 /// # Safety
-/// As for [`wrapping`].
+/// As for [`read_wrap_params`].
 pub unsafe fn give_nonce(message: &Message, given: *const CK_MECHANISM) -> Result<()> {
-    // SAFETY: passed on; the nonce is as long as the caller said.
+    // SAFETY: the caller guarantees that the parameter is valid, and the nonce has the length that it specifies.
     unsafe {
         let pointer = read(given)?.pParameter.cast_const();
         let place = match message.shape {
@@ -208,8 +207,8 @@ pub unsafe fn give_nonce(message: &Message, given: *const CK_MECHANISM) -> Resul
     Ok(())
 }
 
-/// How many bits of the nonce are fixed, if the token makes the rest. The standard's counting generators start at
-/// zero with each C_MessageEncryptInit. That would repeat nonces under one key, so they are refused.
+/// Returns the number of fixed nonce bits if the token generates the rest. The standard's counter-based generators
+/// restart at zero with each C_MessageEncryptInit. That would repeat nonces under one key, so they are rejected.
 fn made_bits(generator: CK_GENERATOR_FUNCTION, fixed: CK_ULONG) -> Result<Option<usize>> {
     match generator {
         CKG_NO_GENERATE => Ok(None),
@@ -218,19 +217,19 @@ fn made_bits(generator: CK_GENERATOR_FUNCTION, fixed: CK_ULONG) -> Result<Option
     }
 }
 
-/// [`give_message`] for a mechanism that [`message_mechanism`] read.
+/// [`write_nonce_and_tag`] for a mechanism that [`message_mechanism`] read.
 ///
 /// # Safety
 /// As for [`message_mechanism`].
 pub unsafe fn give_wrapped(message: &Message, given: *const CK_MECHANISM) -> Result<()> {
-    // SAFETY: passed on.
+    // SAFETY: the caller guarantees that the mechanism and its parameter are valid.
     unsafe {
         let given = read(given)?;
         give_message(message, given.pParameter.cast(), given.ulParameterLen, true)
     }
 }
 
-/// Writes the nonce that an encryption made, and at its end (`ended`) the tag.
+/// Writes the nonce if the token generated it, and the tag if the message has `ended`.
 ///
 /// # Safety
 /// As for [`message`], with the parameter that was read there.
@@ -240,7 +239,8 @@ pub unsafe fn give_message(
     length: CK_ULONG,
     ended: bool,
 ) -> Result<()> {
-    // SAFETY: passed on; the nonce and the tag are as long as the caller said.
+    // SAFETY: the caller guarantees that the parameter is valid, and the nonce and the tag have the lengths that it
+    // specifies.
     unsafe {
         let place = place(message.shape, pointer, length)?;
         if message.fixed_bits.is_some() {

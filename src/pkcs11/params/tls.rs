@@ -22,11 +22,12 @@ unsafe fn randoms(given: &CK_SSL3_RANDOM_DATA) -> Result<[Vec<u8>; 2]> {
     if given.ulClientRandomLen != RANDOM || given.ulServerRandomLen != RANDOM {
         return Err(Error::MechanismParamInvalid);
     }
-    // SAFETY: the caller's promises, passed on.
+    // SAFETY: the caller guarantees that both pointers are valid for their lengths, which were checked above.
     unsafe { Ok([inner(given.pClientRandom, RANDOM)?, inner(given.pServerRandom, RANDOM)?]) }
 }
 
-/// The structure that a shape stands for, with labels and randoms in the order of the RFCs.
+/// Reads the TLS parameter structure that `shape` selects, and builds the seed from labels and randoms as the RFCs
+/// specify.
 ///
 /// # Safety
 /// As for [`super::mechanism`].
@@ -37,7 +38,8 @@ pub unsafe fn params(shape: Shape, pointer: *const u8, length: CK_ULONG) -> Resu
         false => Err(Error::MechanismParamInvalid),
     };
     let secret = |hash, seed, master| Ok(Params::TlsSecret(TlsSecret { hash, seed, master }));
-    // SAFETY: the caller's promises, passed on; each structure is read whole and by value.
+    // SAFETY: the caller guarantees that the parameter and the pointers in it are valid; each structure is copied
+    // whole.
     unsafe {
         match shape {
             Shape::TlsMaster | Shape::TlsMasterDh => {
@@ -102,14 +104,14 @@ fn bytes_of(bits: CK_ULONG) -> Result<usize> {
     }
 }
 
-/// The parameter of a key block. `tells`: the derivation returns initialisation vectors, too.
+/// Reads the parameter of a key block derivation. `returns_ivs`: the derivation also returns IVs.
 unsafe fn keys(given: CK_TLS12_KEY_MAT_PARAMS, tells: bool) -> Result<Params> {
     let (mac, key) = (bytes_of(given.ulMacSizeInBits)?, bytes_of(given.ulKeySizeInBits)?);
     let vector = if tells { bytes_of(given.ulIVSizeInBits)? } else { 0 };
     if mac + key == 0 || given.bIsExport != CK_FALSE {
         return Err(Error::MechanismParamInvalid);
     }
-    // SAFETY: the caller's promises, passed on.
+    // SAFETY: the caller guarantees that the pointers in the parameter are valid.
     unsafe {
         let out = read(given.pReturnedKeyMaterial).map_err(|_| Error::MechanismParamInvalid)?;
         // The four handles come first, and then the pointers to the vectors.
@@ -125,13 +127,12 @@ unsafe fn keys(given: CK_TLS12_KEY_MAT_PARAMS, tells: bool) -> Result<Params> {
     }
 }
 
-/// Writes what a derivation returns beside its first key: the version in a pre-master secret, or all handles and
-/// initialisation vectors of a key block.
+/// Writes a derivation's additional outputs: the version in a pre-master secret, or all handles and IVs of a key block.
 ///
 /// # Safety
-/// `given` is a mechanism that was read before.
+/// `input` is a mechanism that was read before.
 pub unsafe fn give_derived(given: *const CK_MECHANISM, derived: &Derived) -> Result<()> {
-    // SAFETY: passed on; what is read again was checked when it was read first.
+    // SAFETY: the caller guarantees that the mechanism is valid; its parameter was checked when it was first read.
     unsafe {
         let given = read(given)?;
         let (pointer, length) = (given.pParameter.cast::<u8>().cast_const(), given.ulParameterLen);
@@ -153,19 +154,20 @@ pub unsafe fn give_derived(given: *const CK_MECHANISM, derived: &Derived) -> Res
 unsafe fn give_version(place: *mut CK_VERSION, told: &[u8]) -> Result<()> {
     match told {
         [major, minor] if !place.is_null() => {
-            // SAFETY: the caller's place for a version.
+            // SAFETY: this is the caller's output pointer for the version, which is not NULL.
             unsafe { write(place, CK_VERSION { major: *major, minor: *minor }) }
         }
         _ => Ok(()),
     }
 }
 
-/// The handles of MAC keys come first, if there are any. A key that was not made gets the handle 0.
+/// Writes the handles and IVs of a key block. The MAC keys come first, if there are any. A key that was not derived
+/// gets the handle 0.
 unsafe fn give_keys(params: CK_TLS12_KEY_MAT_PARAMS, derived: &Derived) -> Result<()> {
     let mut handles = derived.handles.iter().map(|handle| *handle as CK_OBJECT_HANDLE);
     let mut next = |bits| if bits > 0 { handles.next().unwrap_or(0) } else { 0 };
     let (mac, key) = (params.ulMacSizeInBits, params.ulKeySizeInBits);
-    // SAFETY: the caller's structure; the places for the vectors are as long as it says.
+    // SAFETY: the caller guarantees that the structure is valid, and that its IV buffers have the specified length.
     unsafe {
         let out = read(params.pReturnedKeyMaterial)?;
         let handles = [next(mac), next(mac), next(key), next(key)];

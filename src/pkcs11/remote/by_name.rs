@@ -1,4 +1,4 @@
-//! Calls a C function by its name, with its arguments as words.
+//! Dispatches a client's request to the C function of that name, passing its arguments as 64-bit words.
 
 use super::Word;
 use crate::tables::{LIST_3_2, with_2_40, with_3_0, with_3_2};
@@ -7,10 +7,10 @@ use strongroom_client::pkcs11::function::{Class, Function};
 
 /// A C function of any number of arguments.
 trait Callable {
-    /// `None` for a wrong number of words.
+    /// Calls the function. Returns `None` if the number of arguments is wrong.
     ///
     /// # Safety
-    /// The function reads and writes what `space` has for its pointers, and no other memory.
+    /// The function must access only the memory that `space` provides for its pointers.
     unsafe fn call(self, words: &[u64]) -> Option<CK_RV>;
 }
 
@@ -20,7 +20,7 @@ macro_rules! callable {
             #[allow(non_snake_case)]
             unsafe fn call(self, words: &[u64]) -> Option<CK_RV> {
                 let [$($argument),*] = words else { return None };
-                // SAFETY: passed on.
+                // SAFETY: the caller guarantees that pointer arguments resolve only to this thread's `space`.
                 Some(unsafe { self($($argument::from_word(*$argument)),*) })
             }
         }
@@ -42,14 +42,15 @@ callable! {
 
 macro_rules! by_name {
     ($($name:ident)*) => {
-        /// `None` if it is no C function that a service executes, or has another number of arguments.
+        /// Calls a C function. Returns `None` if a service does not execute this function, or the number of arguments
+        /// is wrong.
         ///
         /// # Safety
-        /// This thread has a `space`, so that the words that are pointers lead into copies.
+        /// This thread must have a `space`, so that pointer arguments resolve to copies of the client's memory.
         pub unsafe fn call(function: Function, words: &[u64]) -> Option<CK_RV> {
             match function {
                 _ if function.class() == Class::Process => None,
-                // SAFETY: passed on.
+                // SAFETY: `Callable::call` has the same requirements as this function.
                 $(Function::$name => LIST_3_2.$name.and_then(|function| unsafe { function.call(words) }),)*
                 _ => None,
             }
