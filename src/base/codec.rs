@@ -1,20 +1,20 @@
-//! How values are written and read: as CBOR (RFC 8949), with a name for each field.
+//! The serialisation of the administration protocol: CBOR (RFC 8949) with named fields.
 //!
-//! How deep a value may go is decided by its type, and never by the message. So no message can use up the stack. serde
-//! would read a value with a `kind` as deep as it goes.
+//! The nesting depth of a value is determined by its type, never by the message, so no message can overflow the stack.
+//! serde is not used because it would read a value tagged with a `kind` to any depth.
 
 use crate::RoomFor;
 use crate::error::{Error, Result as Answer};
 use minicbor::{Decoder, Encoder};
 use std::cell::Cell;
 
-/// Why a message cannot be read.
+/// The reason why a message cannot be decoded.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Fault {
     Nonsense,
-    /// It has a name that only the other side knows, because that is newer.
+    /// The message has a name that only the peer knows, because the peer is newer.
     Unknown(String),
-    /// There is no memory for it.
+    /// There is not enough memory to decode it.
     TooLarge,
 }
 
@@ -26,7 +26,7 @@ impl From<minicbor::decode::Error> for Fault {
     }
 }
 
-/// A value of a request or an answer.
+/// A value that can be encoded in a request or a response.
 pub trait Field {
     fn write(&self, to: &mut Writer);
 
@@ -34,7 +34,7 @@ pub trait Field {
     where
         Self: Sized;
 
-    /// What it is when the other side did not send it. `None`: it has to be there.
+    /// The default for a field that the peer did not send. `None` means that the field is required.
     fn missing() -> Option<Self>
     where
         Self: Sized,
@@ -43,7 +43,7 @@ pub trait Field {
     }
 }
 
-/// A message that is being written. The heap wipes it, as all memory that is freed.
+/// Encodes a message. The allocator zeroizes the buffer when it is freed, like all heap memory.
 pub struct Writer(Encoder<Vec<u8>>);
 
 /// Writing into memory cannot fail.
@@ -52,7 +52,7 @@ macro_rules! put {
 }
 
 impl Writer {
-    /// `start`: what comes before the message.
+    /// Creates a writer that appends to `start`, such as a frame header.
     pub fn after(start: Vec<u8>) -> Writer {
         Writer(Encoder::new(start))
     }
@@ -78,9 +78,9 @@ impl Writer {
     }
 }
 
-/// What reading a message may take.
+/// Resource limits for decoding one message.
 pub struct Limits {
-    /// How many items its lists may still have. An item takes more memory than it has bytes.
+    /// The remaining number of list items and fields. An item takes more memory than its encoding does.
     items: Cell<usize>,
     room_for: RoomFor,
 }
@@ -91,7 +91,7 @@ impl Limits {
     }
 }
 
-/// The rest of a message that is being read.
+/// A cursor over the undecoded part of a message.
 #[derive(Clone)]
 pub struct Reader<'a> {
     decoder: Decoder<'a>,
@@ -113,14 +113,14 @@ impl<'a> Reader<'a> {
         Ok(bytes)
     }
 
-    /// Counts the items of a list or of fields.
+    /// Checks the length of a list or a map, and charges it against the item limit.
     fn items(&self, count: Option<u64>) -> Read<usize> {
         let count = count.and_then(|count| usize::try_from(count).ok()).ok_or(Fault::Nonsense)?;
         self.limits.items.set(self.limits.items.get().checked_sub(count).ok_or(Fault::Nonsense)?);
         Ok(count)
     }
 
-    /// The name of the only field; its value comes next.
+    /// Reads a map with exactly one field, and returns the field's name. Its value comes next.
     pub fn only_field(&mut self) -> Read<&'a str> {
         if self.decoder.map()? != Some(1) {
             return Err(Fault::Nonsense);
@@ -128,13 +128,13 @@ impl<'a> Reader<'a> {
         self.text()
     }
 
-    /// Fails if something follows.
+    /// Fails if there are trailing bytes.
     pub fn end(&self) -> Read<()> {
         if self.decoder.position() == self.decoder.input().len() { Ok(()) } else { Err(Fault::Nonsense) }
     }
 }
 
-/// Fields that were read, in any order.
+/// The named fields of a map, which can be decoded in any order.
 pub struct Fields<'a> {
     fields: Vec<(&'a str, &'a [u8])>,
     limits: &'a Limits,
@@ -163,7 +163,7 @@ impl<'a> Fields<'a> {
         reader.end().map(|()| value)
     }
 
-    /// Fails if there is a field that nobody took: to ignore it could be wrong.
+    /// Fails if any field has not been consumed, because ignoring an unknown field could be wrong.
     pub fn end(&self) -> Read<()> {
         self.fields.first().map_or(Ok(()), |(name, _)| Err(Fault::Unknown((*name).to_owned())))
     }
@@ -273,14 +273,14 @@ impl Field for Error {
     fn write(&self, to: &mut Writer) {
         self.code().write(to);
     }
-    /// A code that only the other side knows becomes `GeneralError`.
+    /// An unknown code is decoded as `GeneralError`.
     fn read(from: &mut Reader<'_>) -> Read<Self> {
         let code = u64::read(from)?;
         Ok(Error::of(code))
     }
 }
 
-/// A value, or a field `error` with the reason why there is none.
+/// Encoded as the value, or as a map with a single field `error`.
 impl<T: Field> Field for Answer<T> {
     fn write(&self, to: &mut Writer) {
         match self {

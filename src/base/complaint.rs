@@ -1,11 +1,11 @@
-//! Words on standard error, for whoever started the program and has no log.
+//! Prints warnings to standard error, for users who have no log configured.
 
 use crate::text::printable_lines;
 use std::fmt::Display;
 use std::io::Write;
 
-/// Says this on standard error. Where that cannot be written, because its disk is full or nobody reads it any more, the words
-/// are lost and the program goes on: `eprintln!` would end it.
+/// Prints a warning to standard error. Write errors, such as a full disk or a closed pipe, are ignored; `eprintln!`
+/// would panic.
 pub fn complain(text: impl Display) {
     let _ = writeln!(std::io::stderr(), "strongroom: {}", printable_lines(&text.to_string()));
 }

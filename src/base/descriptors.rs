@@ -1,14 +1,14 @@
-//! Lists the sockets and queues that the library has open, so that a forked child can close them. Otherwise the child
-//! would keep them open after its parent's end: a connection that etcd or a service must hold, and a queue of events that
-//! nobody reads.
+//! A registry of the library's open sockets and event queues, so that a forked child can close them. Otherwise the
+//! child would keep them open after its parent exits: connections that etcd or a service must hold, and event queues
+//! that are never read.
 
 use crate::lock::locked;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, RawFd};
 use std::sync::{Mutex, MutexGuard};
 
-/// A descriptor, and which file it was when it was opened. A program that closes every descriptor may reuse the number
-/// for one of its own.
+/// A file descriptor, and the identity of the file that it referred to when it was opened. A program that closes all
+/// descriptors may reuse the number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Descriptor {
     pub number: RawFd,
@@ -22,12 +22,12 @@ pub fn lock() -> MutexGuard<'static, Vec<Descriptor>> {
     locked(&OPEN)
 }
 
-/// In a forked child: the descriptors that it inherited and must close.
+/// Empties the registry. In a forked child, the result is the inherited descriptors that it must close.
 pub fn of_parent() -> Vec<Descriptor> {
     std::mem::take(&mut locked(&OPEN))
 }
 
-/// Keeps a descriptor in the list for as long as it lives. Must be dropped before the descriptor.
+/// Keeps a descriptor in the registry until dropped. Must be dropped before the descriptor.
 pub struct Entry(Descriptor);
 
 impl Entry {
@@ -38,12 +38,13 @@ impl Entry {
         Ok(Entry(entry))
     }
 
-    /// From now on, a forked child keeps the descriptor open, as long as it runs.
+    /// Removes the descriptor from the registry, so that forked children keep it open.
     pub fn leave_to_children(&self) {
         locked(&OPEN).retain(|open| *open != self.0);
     }
 
-    /// Whether the descriptor is still this file. A program that closes every descriptor may have put another one there.
+    /// Whether the descriptor still refers to the same file. A program that closes all descriptors may have reused the
+    /// number.
     pub fn is_still(&self, open: &impl AsFd) -> bool {
         rustix::fs::fstat(open)
             .is_ok_and(|found| (found.st_dev, found.st_ino) == (self.0.device, self.0.inode))

@@ -1,4 +1,4 @@
-//! Random numbers for tests, which the seed determines (SplitMix64).
+//! A seeded, deterministic random number generator for tests (SplitMix64).
 
 pub struct Dice(pub u64);
 

@@ -1,11 +1,10 @@
-//! One error type for the whole library: each variant is one CKR code.
+//! The error type of the whole library: each variant is one CKR code.
 //!
-//! Code that meets a lower error turns it into one of these at once, with `.map_err(|e|
-//! Error::DeviceError.because(e))`. The cause is logged once, and only the code travels up. A cause never names a
-//! secret.
+//! Lower-level errors are converted where they occur, with `.map_err(|e| Error::DeviceError.because(e))`. The cause is
+//! logged once, and only the code is propagated. A cause never contains a secret.
 //!
 //! To add a code, add a row to the table below: its name, its number, what it means here, and what to do about it
-//! (`strongroom explain`).
+//! (shown by `strongroom explain`).
 
 pub use crate::text::printable;
 
@@ -23,7 +22,7 @@ macro_rules! codes {
         pub enum Error { $(#[doc = concat!("`", stringify!($code), "`")] $name,)* }
 
         impl Error {
-            /// The CK_RV that C sees.
+            /// The CK_RV that is returned to C callers.
             pub const fn code(self) -> CK_RV {
                 match self { $(Error::$name => $code,)* }
             }
@@ -48,17 +47,17 @@ macro_rules! codes {
             /// Every code, in the order of the table.
             pub const ALL: &[Error] = &[$(Error::$name,)*];
 
-            /// What the code means: a sentence.
+            /// A sentence that explains what the code means.
             pub const fn cause(self) -> &'static str {
                 match self { $(Error::$name => $cause,)* }
             }
 
-            /// What to do about it: a sentence.
+            /// A sentence that says what to do about the error.
             pub const fn remedy(self) -> &'static str {
                 match self { $(Error::$name => $remedy,)* }
             }
 
-            /// The standard's name of the code, for logs and people.
+            /// The code's name in the standard, such as `CKR_PIN_INCORRECT`.
             pub const fn name(self) -> &'static str {
                 match self { $(Error::$name => stringify!($code),)* }
             }
@@ -328,7 +327,7 @@ codes! {
 }
 
 impl Error {
-    /// Logs the cause, once, and returns the code. `cause` must not name a secret.
+    /// Logs the cause, once, and returns the error. `cause` must not contain a secret.
     #[must_use]
     pub fn because(self, cause: impl Display) -> Self {
         if QUIET.get() {
@@ -346,16 +345,16 @@ impl Error {
 
 thread_local! {
     static QUIET: Cell<bool> = const { Cell::new(false) };
-    // Collected while the call trace or a service asks for them. Without a destructor: other libraries may still call this one
-    // while a thread ends.
+    // Collected while the call trace or a service requests them. This has no destructor, because other libraries may
+    // still call this one while a thread exits.
     static REASONS: RefCell<ManuallyDrop<Option<Reasons>>> = const { RefCell::new(ManuallyDrop::new(None)) };
 }
 
 /// Errors and their causes.
 pub type Reasons = Vec<(Error, String)>;
 
-/// Runs `work`, and returns its result with what [`Error::because`] logged meanwhile.
-/// An enclosing call gets them too.
+/// Runs `f`, and returns its result with the causes that [`Error::because`] logged during it. An enclosing call
+/// receives them too.
 pub fn with_reasons<T>(work: impl FnOnce() -> T) -> (T, Reasons) {
     let mut outer = REASONS.with_borrow_mut(|reasons| reasons.replace(Vec::new()));
     let result = work();
@@ -376,12 +375,12 @@ impl Drop for QuietBefore {
     }
 }
 
-/// Whether `work` succeeds. A failure is no error here, so neither the log nor the trace shows its cause.
+/// Whether `f` succeeds. A failure is expected here, so neither the log nor the trace shows its cause.
 pub fn succeeds<T>(work: impl FnOnce() -> Result<T>) -> bool {
     quietly(work).is_ok()
 }
 
-/// Runs `work` without logging the causes of its errors.
+/// Runs `f` without logging the causes of its errors.
 pub fn quietly<T>(work: impl FnOnce() -> T) -> T {
     let _before = QuietBefore(QUIET.replace(true));
     work()

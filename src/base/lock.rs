@@ -1,13 +1,13 @@
-//! Locks with a rank, based on those of the standard library. A thread takes locks in rising rank only.
+//! Ranked locks, built on those of the standard library. A thread must take locks in ascending rank.
 //!
-//! A lock of the standard library is a word in its own place, without a list of waiting threads elsewhere. So a
-//! forked child can release what the forking thread held. parking_lot has such a list for the whole process, and a
-//! thread that the child does not have might have been changing it.
+//! A standard library lock is a single word, with no external wait queue, so a forked child can release what the
+//! forking thread held. parking_lot has a process-wide wait queue, which a thread that does not exist in the child
+//! might have been changing.
 //!
 //! A panic does not poison a lock: the data stays as the panicking call left it.
 //!
-//! Debug builds assert the order, so that a possible deadlock fails a test and does not depend on luck. To add a
-//! lock, give it a rank here and build it with [`Mutex::new`] or [`RwLock::new`].
+//! Debug builds assert the order, so that a possible deadlock fails a test deterministically. To add a lock, give it a
+//! rank here and build it with [`Mutex::new`] or [`RwLock::new`].
 
 use std::ops::{Deref, DerefMut};
 use std::sync::{PoisonError, TryLockError};
@@ -32,8 +32,8 @@ mod order {
     use std::cell::Cell;
 
     thread_local! {
-        // One bit for each rank held. Without a destructor: other libraries may still call this one while a thread
-        // ends.
+        // One bit for each rank held. This has no destructor, because other libraries may still call this one while a
+        // thread exits.
         static HELD: Cell<u16> = const { Cell::new(0) };
     }
 
@@ -67,7 +67,7 @@ mod order {
     }
 }
 
-/// A guard of either kind of lock: the data, and the rank as long as the guard lives.
+/// The guard of a ranked lock. It gives access to the data, and holds the rank until it is dropped.
 #[derive(Debug)]
 pub struct Guard<G> {
     guard: G,
@@ -87,8 +87,8 @@ impl<G: DerefMut> DerefMut for Guard<G> {
     }
 }
 
-/// Takes a lock without a rank. Such a lock comes last, and its holder takes no other lock of this library; or it is the
-/// command's own and comes first.
+/// Locks an unranked mutex, ignoring poisoning. Such a lock is either a leaf, under which no other lock of this library
+/// is taken, or belongs to the CLI and is taken first.
 pub fn locked<T>(lock: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     lock.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -112,7 +112,7 @@ impl<T> Mutex<T> {
         Guard { guard: locked(&self.inner), _held: held }
     }
 
-    /// The lock, or `None` if somebody holds it now.
+    /// Takes the lock without blocking. Returns `None` if it is held.
     pub fn try_lock(&self) -> Option<MutexGuard<'_, T>> {
         let held = order::take(self.rank);
         let guard = match self.inner.try_lock() {

@@ -1,7 +1,7 @@
-//! Text from outside: reading text files, and escaping untrusted text for terminals, logs and JSON.
+//! Handling of external text: reading text files, and escaping untrusted text for terminals, logs and JSON.
 //!
 //! Files may be UTF-8 with or without a byte-order mark, or UTF-16, which `>` in Windows PowerShell writes.
-//! [`needs_escape`] decides which characters no output passes on; each output format has its own notation for them.
+//! [`needs_escape`] decides which characters are escaped in all output; each output format has its own escape syntax.
 
 use std::borrow::Cow;
 use std::fmt::Write;
@@ -20,7 +20,7 @@ pub fn needs_escape(c: char) -> bool {
         || matches!(c, '\u{2060}'..='\u{206f}' | '\u{feff}' | '\u{e0000}'..='\u{e007f}')
 }
 
-/// Lets `escape` write each character that [`needs_escape`], except those in `keep`.
+/// Replaces each character that [`needs_escape`], except those in `keep`, with what `escape` writes.
 pub fn escape_with<'a>(text: &'a str, keep: &[char], escape: impl Fn(char, &mut String)) -> Cow<'a, str> {
     let is_unsafe = |c: char| !matches!(c, ' '..='~') && needs_escape(c) && !keep.contains(&c);
     let Some(first) = text.find(is_unsafe) else { return Cow::Borrowed(text) };
@@ -36,7 +36,7 @@ pub fn printable(text: &str) -> String {
     escape_with(text, &[], |c, out| out.extend(c.escape_default())).into_owned()
 }
 
-/// As [`printable`], for text with a layout of its own: newlines and tabs stay.
+/// Like [`printable`], but keeps newlines and tabs, for multi-line text.
 pub fn printable_lines(text: &str) -> Cow<'_, str> {
     escape_with(text, &['\n', '\t'], |c, out| out.extend(c.escape_default()))
 }
@@ -67,8 +67,8 @@ pub fn escape_json(json: &str) -> Cow<'_, str> {
     })
 }
 
-/// The bytes of a file that a configuration names, or of the configuration itself. One of more than a MiB is none, and would
-/// take the memory of the program that loads this library.
+/// Reads a configuration file, or a file that the configuration names. Fails if it exceeds 1 MiB: such a file is not
+/// valid, and could exhaust the memory of the program that loads this library.
 pub fn read_small(path: &Path) -> io::Result<Vec<u8>> {
     const MOST: usize = 1 << 20;
     let mut bytes = Vec::new();
@@ -81,7 +81,8 @@ pub fn read_small(path: &Path) -> io::Result<Vec<u8>> {
     }
 }
 
-/// The text of a file, without a byte-order mark. Error: the number of the first line that is no text.
+/// Decodes a text file, and removes any byte-order mark. The error is the number of the first line with an invalid
+/// encoding.
 pub fn text(bytes: &[u8]) -> std::result::Result<String, usize> {
     let line = |before: &[u8]| 1 + before.iter().filter(|byte| **byte == b'\n').count();
     if let Some(units) = utf16(bytes) {
@@ -94,7 +95,8 @@ pub fn text(bytes: &[u8]) -> std::result::Result<String, usize> {
     }
 }
 
-/// The units of UTF-16, which a mark tells, or a zero in every ASCII character.
+/// Returns the UTF-16 code units if the bytes are UTF-16, which is detected by a byte-order mark or by the zero bytes
+/// of ASCII characters.
 fn utf16(bytes: &[u8]) -> Option<Vec<u16>> {
     let (from, rest): (fn([u8; 2]) -> u16, _) = match bytes {
         [0xff, 0xfe, rest @ ..] => (u16::from_le_bytes, rest),

@@ -1,4 +1,5 @@
-//! Linker flags of the shared library: bind its own symbols, stay mapped after dlclose, run nothing at exit.
+//! Sets the linker flags of the shared library, so that it binds to its own symbols, stays mapped after dlclose, and
+//! runs no destructors at exit.
 
 fn main() {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/no-destructors.ld");

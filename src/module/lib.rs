@@ -1,20 +1,20 @@
-//! The shared library `libstrongroom.so`: the C functions, and nothing else. It is a package of its own because Cargo
-//! optimises a library as a whole only if nobody links it from Rust, too.
+//! The shared library `libstrongroom.so`, which exports the PKCS#11 C functions and nothing else. It is a separate
+//! crate because Cargo applies link-time optimisation to a library only if it is not also linked from Rust.
 #![allow(unsafe_code, non_snake_case)]
 
 use cryptoki_sys::*;
 pub use strongroom_pkcs11::*;
 
-/// A program's first call is one of these. Each makes sure that the library can synchronise its tokens, and then calls the
-/// library's function of the same name.
+/// Defines the entry points, one of which is a program's first call. Each enables replication, and then calls the
+/// `strongroom_pkcs11` function of the same name.
 macro_rules! first_calls {
     ($(fn $name:ident($($argument:ident: $type:ty),*);)*) => {$(
         /// # Safety
-        /// As for the library's function.
+        /// As for the `strongroom_pkcs11` function of the same name.
         #[unsafe(no_mangle)]
         pub unsafe extern "C" fn $name($($argument: $type),*) -> CK_RV {
             strongroom_replication::register();
-            // SAFETY: the caller's own arguments.
+            // SAFETY: these are the caller's unchanged arguments.
             unsafe { strongroom_pkcs11::$name($($argument),*) }
         }
     )*};

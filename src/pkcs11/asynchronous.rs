@@ -13,8 +13,8 @@ const LONGEST: usize = 64;
 
 /// Checks that the session exists and that a function name was passed.
 unsafe fn asked(library: &Library, session: CK_SESSION_HANDLE, function: *const CK_UTF8CHAR) -> Result<()> {
-    // Read the name before any check, so that it is recorded for a remote call. SAFETY: the pointer is NULL or points
-    // to a C string.
+    // Read the name before any check, so that it is recorded for a remote call.
+    // SAFETY: the pointer is NULL or points to a C string.
     let name = unsafe { string(function, LONGEST) };
     library.session_info(session)?;
     let name = name?.ok_or(Error::ArgumentsBad)?;

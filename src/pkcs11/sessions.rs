@@ -9,7 +9,8 @@ use strongroom_base::error::Error;
 use strongroom_crypto::Secret;
 use strongroom_token::session::LONGEST_STATE;
 
-/// Changes through this session are done when this host has stored them (`include/strongroom.h`).
+/// A session flag: changes succeed as soon as this host has stored them, without waiting for the cluster
+/// (`include/strongroom.h`).
 const CKF_STRONGROOM_LOCAL: CK_FLAGS = 0x4000_0000;
 
 c_functions! {

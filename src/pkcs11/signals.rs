@@ -1,15 +1,15 @@
-//! Keeps the program's signals away from the library's threads: the program's handlers may expect to run on a
-//! thread of its own.
+//! Keeps the program's signals away from the library's threads, because the program's handlers may expect to run on one
+//! of the program's threads.
 
 use std::mem::MaybeUninit;
 use std::ptr::null_mut;
 
-/// Signals that a thread raises itself, by a fault or for a sandbox. They are never blocked.
+/// Synchronous signals, which a fault or a sandbox raises in the thread itself. They are never blocked.
 const OWN: [libc::c_int; 6] =
     [libc::SIGSEGV, libc::SIGBUS, libc::SIGFPE, libc::SIGILL, libc::SIGTRAP, libc::SIGSYS];
 
-/// Blocks all other signals in this thread, and in the threads that it starts, until dropped. The kernel keeps
-/// signals that arrive meanwhile.
+/// Blocks all other signals in this thread until dropped. Threads started in the meantime inherit the mask. Signals
+/// that arrive stay pending.
 pub struct Quiet(Option<libc::sigset_t>);
 
 impl Quiet {
@@ -31,7 +31,7 @@ impl Quiet {
 impl Drop for Quiet {
     fn drop(&mut self) {
         if let Some(before) = &self.0 {
-            // SAFETY: the set that this thread had.
+            // SAFETY: `before` is this thread's previous signal mask, which is initialised.
             unsafe { libc::pthread_sigmask(libc::SIG_SETMASK, before, null_mut()) };
         }
     }

@@ -1,4 +1,4 @@
-//! The function tables of exactly 2.40, 3.0 and 3.2, with no NULL entry, and the interfaces that name them.
+//! The function lists for PKCS#11 2.40, 3.0 and 3.2, and the interfaces that expose them. No entry is NULL.
 
 use super::memory::{read, string, write, write_list};
 use super::{
@@ -74,14 +74,14 @@ macro_rules! list_3_2 {
 
 static LIST_2_40: CK_FUNCTION_LIST = with_2_40!(list_2_40);
 static LIST_3_0: CK_FUNCTION_LIST_3_0 = with_3_0!(list_3_0);
-/// All functions.
+/// The PKCS#11 3.2 function list, which has all functions.
 pub static LIST_3_2: CK_FUNCTION_LIST_3_2 = with_3_2!(list_3_2);
 
 const NAME: &[u8; 8] = b"PKCS 11\0";
 
 struct Interfaces([(CK_INTERFACE, CK_VERSION); 3]);
 
-// SAFETY: the pointers inside point to statics that nobody writes to.
+// SAFETY: the pointers inside point to immutable statics.
 unsafe impl Sync for Interfaces {}
 
 const fn interface<T>(list: &'static T) -> CK_INTERFACE {
@@ -119,20 +119,20 @@ early_c_functions! {
     }
 }
 
-/// Without a name, the default interface; without a version, the newest. The interface must have all flags that are
-/// asked for.
+/// Implements C_GetInterface. Without a name it selects the default interface, and without a version the newest. The
+/// interface must have all requested flags.
 unsafe fn find_interface(
     name: *const CK_UTF8CHAR,
     version: *const CK_VERSION,
     found: *mut *mut CK_INTERFACE,
     flags: CK_FLAGS,
 ) -> Result<()> {
-    // SAFETY: NULL or a C string.
+    // SAFETY: `name` is NULL or points to a C string.
     let text = unsafe { string(name, 64)? };
     trace::note(name, || format!("{text:?}"));
     let named = name.is_null() || text.as_deref() == Some("PKCS 11");
     let place = version;
-    // SAFETY: NULL or a version.
+    // SAFETY: the pointer is not NULL, so it points to a CK_VERSION.
     let version = if place.is_null() { None } else { Some(unsafe { read(place)? }) };
     version.inspect(|version| trace::note(place, || format!("{}.{}", version.major, version.minor)));
     let fits = |place: &&(CK_INTERFACE, CK_VERSION)| {
@@ -141,6 +141,6 @@ unsafe fn find_interface(
         named && right && flags & !interface.flags == 0
     };
     let (interface, _) = INTERFACES.0.iter().find(fits).ok_or(Error::FunctionFailed)?;
-    // SAFETY: NULL or room for a pointer.
+    // SAFETY: `found` is NULL or valid for writing a pointer.
     unsafe { write(found, std::ptr::from_ref(interface).cast_mut()) }
 }

@@ -1,11 +1,10 @@
-//! The call trace: a line for each C call, with its arguments, its result and the time it took.
+//! The call trace: one line for each C call, with its arguments, its result and its duration.
 //!
-//! The trace reads no memory that the call itself does not read. The code that reads the caller's memory for the
-//! call (`params`, `attributes`, `memory`) leaves a [`note`], and the line shows the note at the argument with that
-//! address. Results are read only if the return value says that they were written. While the trace is off, it costs
-//! one load for each call.
+//! The trace reads no memory that the call itself does not read. The code that reads the caller's memory (`params`,
+//! `attributes`, `memory`) leaves a [`note`], and the line shows the note at the argument with that address. Outputs
+//! are read only if the return value says that they were written. While tracing is off, it costs one load per call.
 //!
-//! A new function needs nothing here. A new way to read the caller's memory needs a note.
+//! A new function needs no change here. A new way of reading the caller's memory needs a note.
 
 use super::answer;
 use super::describe;
@@ -19,7 +18,7 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 use strongroom_base::error::{Error, Reasons, with_reasons};
 use strongroom_token::session::tracer;
 
-/// Longer lines are cut.
+/// Longer lines are truncated to this many bytes.
 const LONGEST: usize = 16 << 10;
 
 /// An argument: its name in the function's definition, and its value.
@@ -81,8 +80,8 @@ struct Note {
 }
 
 thread_local! {
-    // The notes of the running call. Without a destructor: other libraries may still call this one while a thread
-    // ends.
+    // The notes of the running call. This has no destructor, because other libraries may still call this one while a
+    // thread exits.
     static NOTES: RefCell<ManuallyDrop<Option<Vec<Note>>>> = const { RefCell::new(ManuallyDrop::new(None)) };
 }
 
@@ -91,7 +90,7 @@ pub fn on() -> bool {
     tracer::on()
 }
 
-/// Notes what the call read at an address.
+/// Records, for the trace, what the call read at an address.
 #[inline(always)]
 pub fn note<T>(pointer: *const T, text: impl FnOnce() -> String) {
     if on() {
@@ -99,7 +98,7 @@ pub fn note<T>(pointer: *const T, text: impl FnOnce() -> String) {
     }
 }
 
-/// Notes what the call wrote at an address.
+/// Records, for the trace, what the call wrote at an address.
 #[inline(always)]
 pub fn note_result<T>(pointer: *const T, text: impl FnOnce() -> String) {
     if on() {
@@ -116,8 +115,8 @@ fn keep(address: usize, result: bool, text: String) {
     });
 }
 
-/// Runs a call and writes its line. `None` inside a traced call: `again` has called the function a second time, and
-/// now its body must run.
+/// Runs a call and writes its trace line. Returns `None` inside a traced call: `reenter` has called the function a
+/// second time, and now its body must run.
 #[cold]
 #[inline(never)]
 pub fn traced(name: &'static str, arguments: &[Argument], again: &dyn Fn() -> CK_RV) -> Option<CK_RV> {
@@ -143,7 +142,7 @@ pub fn traced(name: &'static str, arguments: &[Argument], again: &dyn Fn() -> CK
     Some(code)
 }
 
-/// `reasons`: why the call was refused, as in the log.
+/// Formats a call's trace line. `reasons` are the logged causes of its error.
 fn line(
     name: &str,
     arguments: &[Argument],
@@ -217,7 +216,7 @@ impl Argument {
 
     fn number(&self, number: u64) -> String {
         match self.shown() {
-            // The length of a PIN would help someone who guesses it.
+            // Hide the length of a PIN, which would help to guess it.
             "ulPinLen" | "ulOldLen" | "ulNewLen" if number > 0 => "*".into(),
             "kind" => describe::mechanism_name(number),
             "userType" => describe::user(number),
@@ -259,8 +258,7 @@ impl Argument {
     }
 }
 
-/// Whether a call with these arguments asks only how much room its result needs: the buffer is NULL, and a length
-/// to write follows it.
+/// Whether the call is a length query: a NULL buffer is followed by a pointer to its length.
 fn length_query(all: &[Argument]) -> bool {
     all.windows(2).any(|pair| match (pair[0].what, pair[1].what) {
         (What::Bytes(buffer), What::Ulong(_)) => buffer.is_null() && pair[1].name.starts_with("pul"),

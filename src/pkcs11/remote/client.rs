@@ -1,4 +1,4 @@
-//! The slots whose tokens are at services, and the calls that go there.
+//! Forwards C calls for remote slots, whose tokens are at a service, to `strongroom-client`.
 
 use super::record::{self, Region};
 use super::{Argument, results, space};
@@ -17,18 +17,19 @@ use strongroom_client::protocol::Request;
 use strongroom_crypto::guarded::heap;
 use strongroom_model::config::RemoteSlot;
 
-/// A session's handle here: the place of its slot from 1 in the highest byte, which no session of this process has, and a
-/// number of its own.
+/// The highest byte of a remote session's handle is its slot's 1-based index; in-process handles have 0 there. The
+/// lower bits are a counter.
 const SLOT_BITS: u32 = 56;
 
-/// What a process has from C_Initialize to C_Finalize. A forked child has its parent's sessions and logins.
+/// The process's remote slots, from C_Initialize to C_Finalize. A forked child inherits its parent's sessions and
+/// logins.
 struct Client {
-    /// How many forks led to this process.
+    /// The value of `FORK_COUNT` when this was created.
     forks: u64,
     slots: Vec<Slot>,
 }
 
-/// The forks between the process that loaded the library and this one.
+/// The number of forks between the process that loaded the library and this one.
 static FORKS: AtomicU64 = AtomicU64::new(0);
 
 /// Called in a forked child.
@@ -36,7 +37,7 @@ pub fn forked() {
     FORKS.fetch_add(1, Ordering::Relaxed);
 }
 
-/// Never freed: a late call may still use it.
+/// The current client. It is never freed, because a call in progress may still use it.
 static CLIENT: AtomicPtr<Client> = AtomicPtr::new(null_mut());
 
 impl Client {
@@ -45,31 +46,32 @@ impl Client {
         Client { forks: FORKS.load(Ordering::Relaxed), slots }
     }
 
-    /// The client of this process, if it has slots at services.
+    /// Returns this process's client, if it has remote slots.
     fn of_process() -> Option<&'static Client> {
         // SAFETY: NULL, or a client that is never freed.
         let client = unsafe { CLIENT.load(Ordering::Acquire).as_ref() }?;
         if client.forks == FORKS.load(Ordering::Relaxed) {
             return Some(client);
         }
-        // A forked child. One of its threads makes the slots that all use, and nobody needs the parent's any more.
+        // This is a forked child. The first thread to get here installs the slots for all, and the parent's state is
+        // wiped.
         let slots = client.slots.iter().map(Slot::for_child).collect();
         let own = install(Client { forks: FORKS.load(Ordering::Relaxed), slots }, std::ptr::from_ref(client));
         client.slots.iter().for_each(Slot::wipe);
         Some(own)
     }
 
-    /// The slot with this number, after its place from 1.
+    /// Looks up a slot by ID. Returns its 1-based index, and the slot.
     fn slot(&self, id: u64) -> Option<(u64, &Slot)> {
         (1..).zip(&self.slots).find(|(_, slot)| slot.config.id == id)
     }
 }
 
-/// Puts a client in the place of `before`. If another thread was faster, its client stays.
+/// Replaces the client `before`. If another thread has already done so, returns that thread's client.
 fn install(client: Client, before: *const Client) -> &'static Client {
     let place = Box::into_raw(Box::new(client));
     let put = CLIENT.compare_exchange(before.cast_mut(), place, Ordering::AcqRel, Ordering::Acquire);
-    // SAFETY: from a box that is never freed, as all clients that were put there.
+    // SAFETY: installed clients come from boxes that are never freed. Ours is freed only if it was not installed.
     unsafe {
         match put {
             Err(other) if !other.is_null() => {
@@ -82,11 +84,12 @@ fn install(client: Client, before: *const Client) -> &'static Client {
 }
 
 thread_local! {
-    /// What this thread holds during a fork. Without a destructor: other libraries may fork while a thread ends.
+    /// The locks that this thread holds during a fork. It has no destructor, because other libraries may fork while a
+    /// thread exits.
     static HELD: RefCell<ManuallyDrop<Vec<MutexGuard<'static, State>>>> = const { RefCell::new(ManuallyDrop::new(Vec::new())) };
 }
 
-/// Called before a fork: the child must find its parent's sessions complete.
+/// Locks all slots before a fork, so that the child inherits a consistent session state.
 pub fn before_fork() {
     // SAFETY: NULL, or a client that is never freed.
     let client = unsafe { CLIENT.load(Ordering::Acquire).as_ref() };
@@ -99,9 +102,9 @@ pub fn after_fork() {
     HELD.with_borrow_mut(|place| place.clear());
 }
 
-/// C_Initialize: the slots of the configuration whose tokens are at services.
+/// Sets up the configured remote slots, for C_Initialize.
 pub fn initialize(slots: Vec<RemoteSlot>) {
-    // A forked child may have its parent's.
+    // A forked child may still have its parent's client.
     CLIENT.store(null_mut(), Ordering::Release);
     if !slots.is_empty() {
         intercept_calls();
@@ -111,7 +114,7 @@ pub fn initialize(slots: Vec<RemoteSlot>) {
     }
 }
 
-/// C_Finalize: the applications end, with their sessions and logins.
+/// Ends the applications at all services, with their sessions and logins, for C_Finalize.
 pub fn forget() {
     if let Some(client) = Client::of_process() {
         client.slots.iter().for_each(|slot| slot.forget());
@@ -119,20 +122,21 @@ pub fn forget() {
     }
 }
 
-/// The numbers of these slots. `present`: only those whose service answers.
+/// Returns the IDs of the remote slots. If `present`, only of those whose token is present.
 pub fn slots(present: bool) -> Vec<u64> {
     let slots = Client::of_process().into_iter().flat_map(|client| &client.slots);
     slots.filter(|slot| !present || slot.is_present()).map(|slot| slot.config.id).collect()
 }
 
-/// Tells if the service of this slot answers, as flags of C_GetSlotInfo. `None` if there is no such slot here.
+/// Returns the C_GetSlotInfo flags that say whether a remote slot's token is present and removable. Returns `None` if
+/// there is no such remote slot.
 pub fn presence(slot: u64) -> Option<CK_FLAGS> {
     let slot = Client::of_process()?.slot(slot)?.1;
     let present = if slot.is_present() { CKF_TOKEN_PRESENT } else { 0 };
     Some(present | if slot.is_removable() { CKF_REMOVABLE_DEVICE } else { 0 })
 }
 
-/// Answers a call that concerns a slot at a service. `None` if it does not: the function's body must run.
+/// Handles a call if it is for a remote slot. Returns `None` if it is not, and the function's body must run locally.
 #[cold]
 #[inline(never)]
 pub fn called(function: Function, arguments: &[Argument], again: &dyn Fn() -> CK_RV) -> Option<CK_RV> {
@@ -146,7 +150,7 @@ pub fn called(function: Function, arguments: &[Argument], again: &dyn Fn() -> CK
             0 => return None,
             place => client.slots.get(place as usize - 1).map(|slot| (place, slot)),
         },
-        // The slot is there, whether its service is or not.
+        // C_GetSlotInfo is handled locally: the slot exists even if its service is down.
         "slotID" if function != Function::C_GetSlotInfo => Some(client.slot(first.word)?),
         _ => return None,
     };
@@ -158,7 +162,7 @@ pub fn called(function: Function, arguments: &[Argument], again: &dyn Fn() -> CK
     Some(if refused == CKR_OK { code } else { refused })
 }
 
-/// Makes a call for a slot whose token is at a service. `place`: where the slot is among those at services, from 1.
+/// Forwards a call to a remote slot. `slot_index` is its 1-based index among the remote slots.
 fn call(
     (place, slot): (u64, &Slot),
     function: Function,
@@ -169,7 +173,7 @@ fn call(
     if let Some(answered) = here((place, slot), function, arguments) {
         return answered.map(|()| CKR_OK);
     }
-    // The service reports the same errors, with their reasons.
+    // The dry run does not log: the service reports the same errors, with their reasons.
     let (dry_run, mut regions) = record::during(|| quietly(again));
     let rooms = arguments.iter().filter(|argument| argument.room > 0 && argument.word != 0);
     regions.extend(rooms.map(|one| Region { address: one.word, length: one.room, role: one.role() }));
@@ -177,11 +181,11 @@ fn call(
     let memory = regions.iter().filter(|region| region.is_sent()).map(Region::given).collect();
     let mut call = Call::new(function, Request::new(function.name(), words, memory), session);
     call.init = init_arguments(function, arguments, &regions);
-    // The standard's names of handles begin with an h.
+    // In PKCS#11, the names of handle arguments start with `h`.
     call.names_session_object = arguments[1..]
         .iter()
         .any(|argument| argument.name.starts_with('h') && is_session_object(argument.word));
-    // With valid arguments, the dry run ends when it looks for its session or slot.
+    // With valid arguments, the dry run fails only when it looks up its session or slot.
     call.argument_error = (!matches!(dry_run, CKR_OK | CKR_SESSION_HANDLE_INVALID | CKR_SLOT_ID_INVALID))
         .then(|| Error::of(dry_run));
     let code = slot.execute(&mut call, &mut |response| results::deliver(function, response, &regions))?;
@@ -197,7 +201,8 @@ fn call(
     Ok(code)
 }
 
-/// Answers a call about sessions and searches, which are this side's. `None`: the service must be asked.
+/// Handles the calls for sessions and searches, whose state the client owns. Returns `None` if the call must go to the
+/// service.
 fn here((place, slot): (u64, &Slot), function: Function, arguments: &[Argument]) -> Option<Result<()>> {
     static LAST: AtomicU64 = AtomicU64::new(0);
     let word = |number: usize| arguments[number].word;
@@ -206,7 +211,7 @@ fn here((place, slot): (u64, &Slot), function: Function, arguments: &[Argument])
             if word(4) != 0 && word(1) & CKF_SERIAL_SESSION != 0 && word(1) & CKF_ASYNC_SESSION == 0 =>
         {
             let own = place << SLOT_BITS | (LAST.fetch_add(1, Ordering::Relaxed) + 1);
-            // SAFETY: the caller's place for the handle.
+            // SAFETY: this is the caller's output pointer for the handle, which is not NULL.
             slot.open_session(own, word(1)).map(|()| unsafe { put(word(4), own as CK_SESSION_HANDLE) })
         }
         Function::C_CloseSession => slot.close_session(word(0)),
@@ -218,21 +223,21 @@ fn here((place, slot): (u64, &Slot), function: Function, arguments: &[Argument])
             let slot = slot.config.id as CK_SLOT_ID;
             let info =
                 CK_SESSION_INFO { slotID: slot, state: info.state, flags: info.flags, ulDeviceError: 0 };
-            // SAFETY: the caller's structure.
+            // SAFETY: this is the caller's output pointer for the structure, which is not NULL.
             unsafe { put(word(1), info) };
         }),
         Function::C_FindObjects if word(1) != 0 && word(3) != 0 => {
             slot.found(word(0), word(2) as usize).map(|found| {
                 for (place, handle) in (word(1)..).step_by(size_of::<CK_OBJECT_HANDLE>()).zip(&found) {
-                    // SAFETY: the caller's list has room for as many as it asked for.
+                    // SAFETY: the caller's list has space for as many handles as it requested.
                     unsafe { put(place, *handle as CK_OBJECT_HANDLE) };
                 }
-                // SAFETY: the caller's place for the number.
+                // SAFETY: this is the caller's output pointer for the count, which is not NULL.
                 unsafe { put(word(3), found.len() as CK_ULONG) };
             })
         }
         Function::C_FindObjects if word(3) != 0 => slot.found_count(word(0), word(2) as usize).map(|count| {
-            // SAFETY: the caller's place for the number.
+            // SAFETY: this is the caller's output pointer for the count, which is not NULL.
             unsafe { put(word(3), count as CK_ULONG) };
         }),
         Function::C_FindObjectsFinal => slot.end_search(word(0)),
@@ -241,13 +246,13 @@ fn here((place, slot): (u64, &Slot), function: Function, arguments: &[Argument])
     Some(answered)
 }
 
-/// Writes a result.
+/// Writes an output value into the caller's memory.
 ///
 /// # Safety
-/// `place` is an address of the caller with room for the value. It need not be aligned.
+/// `address` must be valid for writing a `T`. It need not be aligned.
 unsafe fn put<T>(place: u64, value: T) {
     let place: *mut T = with_exposed_provenance_mut(place as usize);
-    // SAFETY: passed on.
+    // SAFETY: the caller guarantees that the address is valid for a `T`.
     unsafe { place.write_unaligned(value) }
 }
 

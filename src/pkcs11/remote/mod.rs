@@ -1,15 +1,17 @@
-//! Calls that one process makes and another one answers: a slot whose token is at a service (`strongroom serve`).
+//! Remote calls: forwards C calls for a slot whose token is at a service (`strongroom serve`), and executes them there.
 //!
-//! The client does not know what a function does with its arguments. It runs the function once without a token, and
+//! The client has no per-function marshalling code. It does a dry run of the function without a token, during which
 //! `record` notes which memory the function reads, and where it would write. The function's name, its arguments and
-//! that memory go to the service (`strongroom-client`). There the same function runs over the copies (`space`), checks everything as for a
-//! program of its own, and what it writes goes back. So each function and mechanism works through a service by itself.
+//! that memory are sent to the service (by `strongroom-client`). The service runs the same function on the copies
+//! (`space`), with the same checks as for a local program, and returns what it writes. So every function and mechanism
+//! works remotely without extra code.
 //!
-//! Only `memory` touches the caller's memory. It asks here where that is, if [`calls_are_intercepted`].
+//! The function bodies access the caller's memory through `memory`, which has this module translate each address if
+//! [`calls_are_intercepted`]. `client`, `record` and `results` also access the caller's memory, directly.
 //!
-//! A function announces with [`expect`] where it writes, besides the places that its arguments name as results and the
-//! buffers of `memory::with_output`. Nothing else of the caller's memory takes an answer. With [`expect_count`] it announces
-//! where it says how much it wrote, so that no answer can say more.
+//! A function declares its outputs with [`declare_output`], except for output arguments and the buffers of
+//! `memory::with_output`. A response may write nowhere else in the caller's memory. With [`declare_count`] a function
+//! declares where it reports an output's length, so that a response cannot claim more than it contains.
 
 mod by_name;
 mod client;
@@ -27,19 +29,20 @@ use record::{Items, Role};
 use std::os::raw::c_void;
 use strongroom_base::error::Result;
 
-/// What a function does with memory of its caller.
+/// How a function accesses a region of its caller's memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
     Read,
     /// All of it is written.
     Write,
-    /// Some of it may be written. The part that is gets a [`Access::Write`].
+    /// An output buffer, of which a part may be written. That part then gets an [`MemoryAccess::Write`].
     Room,
-    /// As [`Access::Room`], for a part of what the function reads.
+    /// Like [`MemoryAccess::Output`], for a part of the memory that the function also reads.
     Also,
 }
 
-/// Where the caller's memory is: at the caller's address, or in a service's copy.
+/// Translates a caller's address. It is unchanged in the caller's process; at a service it points into the copy of the
+/// client's memory.
 #[inline(always)]
 pub fn at<T>(pointer: *const T, length: usize, access: Access) -> Result<*mut T> {
     if !calls_are_intercepted() {
@@ -55,7 +58,7 @@ fn elsewhere(pointer: *const u8, length: usize, access: Access) -> Result<*mut u
     space::find(pointer, length, access)
 }
 
-/// Announces that the function may write here.
+/// Declares that the function may write to this region.
 #[inline(always)]
 pub fn expect<T>(pointer: *const T, length: usize) {
     if calls_are_intercepted() && !pointer.is_null() {
@@ -63,7 +66,7 @@ pub fn expect<T>(pointer: *const T, length: usize) {
     }
 }
 
-/// As [`expect`], for memory that the function reads, too.
+/// Like [`declare_output`], for memory that the function also reads.
 #[inline(always)]
 pub fn expect_also<T>(pointer: *const T, length: usize) {
     if calls_are_intercepted() && !pointer.is_null() {
@@ -71,9 +74,9 @@ pub fn expect_also<T>(pointer: *const T, length: usize) {
     }
 }
 
-/// Announces that the function writes at `count` how many items it returns in `list`, which has room for `most` items of
-/// this size. An answer may not say that there are more than it has. Size 0: the items are there before the call, and may
-/// stay as they are.
+/// Declares that the function writes to `count` how many items it returns in `list`, which has space for `capacity`
+/// items of this size. A response may not claim more items than it contains. A size of 0 means that the items exist
+/// before the call, and may stay unchanged.
 #[inline(always)]
 pub fn expect_count<T>(count: *const CK_ULONG, list: *const T, most: CK_ULONG, size: usize) {
     if calls_are_intercepted() && !list.is_null() {
@@ -81,7 +84,7 @@ pub fn expect_count<T>(count: *const CK_ULONG, list: *const T, most: CK_ULONG, s
     }
 }
 
-/// An argument of a C function: its name, its value, and how long the value is that it points to.
+/// An argument of a C function: its name, its value, and the size of the value that it points to.
 #[derive(Clone, Copy, Debug)]
 pub struct Argument {
     pub name: &'static str,
@@ -90,11 +93,12 @@ pub struct Argument {
 }
 
 impl Argument {
-    /// What the function does with the value that it points to. The standard's names say so.
+    /// Infers from the argument's name in the standard what the function does with the value that it points to.
     fn role(&self) -> Role {
         let names = ["ph", "pul", "pInfo", "pSlot", "pFlags"];
         match self.name {
-            // A good call may make no key, or put its handle elsewhere, and find no object.
+            // A successful call may leave these unwritten: it may create no key, return its handle elsewhere, or find
+            // no object.
             "phKey" | "phObject" => Role::Result,
             name if names.iter().any(|result| name.starts_with(result)) => Role::Whole,
             _ => Role::Argument,
@@ -102,7 +106,7 @@ impl Argument {
     }
 }
 
-/// The types of arguments, as words.
+/// Converts the argument types of C functions to and from 64-bit words.
 pub trait Word: Copy {
     fn argument(self, name: &'static str) -> Argument;
     fn from_word(word: u64) -> Self;
@@ -132,12 +136,12 @@ impl<T: 'static> Word for *mut T {
         Argument { name, word: self as u64, room: if is_typed { size_of::<T>() } else { 0 } }
     }
     fn from_word(word: u64) -> Self {
-        // No address of this process: `space` finds the copy.
+        // This is the client's address, not one in this process. `space` translates it.
         std::ptr::without_provenance_mut(word as usize)
     }
 }
 
-/// No function of the client can be called from the service.
+/// A service cannot call back into the client, so the callback is always NULL.
 impl Word for CK_NOTIFY {
     fn argument(self, name: &'static str) -> Argument {
         Argument { name, word: 0, room: 0 }

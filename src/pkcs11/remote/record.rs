@@ -1,4 +1,4 @@
-//! Notes the memory that a function reads, and where it may write, while it runs without a token.
+//! Records which memory a function reads, and where it may write, during a dry run without a token.
 
 use super::Access;
 use crate::calls_are_intercepted;
@@ -13,25 +13,25 @@ use strongroom_client::protocol::Given;
 pub enum Role {
     /// The function reads it, and its content goes to the service.
     Read,
-    /// The function writes here, and does not read what is there.
+    /// An output: the function may write here, and does not read it.
     Result,
-    /// As `Result`, and all of it is written.
+    /// Like `Output`, but a successful call writes all of it.
     Whole,
-    /// The function writes here, too, to a part of what it reads.
+    /// An output that lies within memory that the function also reads.
     AlsoResult,
     /// An argument points here, and the function writes nothing.
     Argument,
-    /// The function writes here how many items a result has.
+    /// The function writes the number of items of an output list here.
     Count(Items),
 }
 
-/// A result with a number of items.
+/// An output list whose length the function reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Items {
     pub address: u64,
-    /// How many there is room for.
+    /// The maximum number of items.
     pub most: CK_ULONG,
-    /// The size of one. 0: they may stay as they are.
+    /// The size of one item. With 0, the items may stay unchanged.
     pub size: usize,
 }
 
@@ -47,39 +47,39 @@ impl Region {
         self.role == Role::Read
     }
 
-    /// What the service gets: with the content if the function reads it.
+    /// Returns the region as it is sent to the service: with its content if the function reads it.
     pub fn given(&self) -> Given<'_> {
         let content = self.is_read().then(|| {
-            // SAFETY: the function has just read this memory of its caller, by the caller's promises.
+            // SAFETY: the function has just read this memory, which its caller guarantees to be valid.
             unsafe { std::slice::from_raw_parts(with_exposed_provenance(self.address as usize), self.length) }
         });
         Given { address: self.address, length: self.length, content }
     }
 
-    /// Whether the service's answer may write here.
+    /// Whether the service's response may write here.
     pub fn takes_results(&self) -> bool {
         matches!(self.role, Role::Result | Role::Whole | Role::AlsoResult)
     }
 
-    /// Whether the service has to know of it: of the rest it has the content.
+    /// Whether the region must be sent to the service. The others lie within regions that are sent anyway.
     pub fn is_sent(&self) -> bool {
         !matches!(self.role, Role::AlsoResult | Role::Count(_))
     }
 }
 
 thread_local! {
-    // Without a destructor: other libraries may still call this one while a thread ends.
+    // This has no destructor, because other libraries may still call this one while a thread exits.
     static REGIONS: RefCell<ManuallyDrop<Option<Vec<Region>>>> = const { RefCell::new(ManuallyDrop::new(None)) };
 }
 
-/// Tells if this thread runs a function only to learn which memory the function reads.
+/// Whether this thread is in a dry run, which only records the memory that a function accesses.
 pub fn is_recording() -> bool {
     calls_are_intercepted() && REGIONS.with_borrow(|regions| regions.is_some())
 }
 
-/// Runs `work`. Returns its result, and the memory that it reads and may write.
+/// Runs `f` as a dry run. Returns its result, and the memory regions that it reads and may write.
 pub fn during<T>(work: impl FnOnce() -> T) -> (T, Vec<Region>) {
-    /// Few functions have more.
+    /// Few functions access more regions than this.
     const USUAL: usize = 8;
     REGIONS.with_borrow_mut(|regions| **regions = Some(Vec::with_capacity(USUAL)));
     let result = work();
@@ -96,7 +96,7 @@ pub fn note(address: u64, length: usize, access: Access) {
     add(Region { address, length, role });
 }
 
-/// Notes where the function writes how many items a result has.
+/// Records where the function writes the length of an output list.
 pub fn note_count(address: u64, items: Items) {
     add(Region { address, length: size_of::<CK_ULONG>(), role: Role::Count(items) });
 }
@@ -112,7 +112,7 @@ fn add(region: Region) {
             return;
         }
         match regions.last_mut() {
-            // Text is read one byte after the other.
+            // Merge adjacent reads, because strings are read byte by byte.
             Some(last)
                 if region.is_read() && last.is_read() && last.address + last.length as u64 == address =>
             {

@@ -1,5 +1,7 @@
-//! What a service answers. Somebody may have taken it over, so the answer is believed only as far as the function's results
-//! go: it writes where the function said that it will, and no number says that there is more than was written.
+//! Validates a service's response, and copies it into the caller's memory.
+//!
+//! The service may be compromised, so a response may write only to the outputs that the function declared, and no
+//! length may claim more than was written.
 
 use super::record::{Items, Region, Role};
 use cryptoki_sys::*;
@@ -8,8 +10,9 @@ use strongroom_base::error::{Error, Result};
 use strongroom_client::pkcs11::function::Function;
 use strongroom_client::pkcs11::response::Response;
 
-/// Writes a call's results to their places. `DataInvalid`, perhaps after some of them, for a response that is more than that.
-/// With other memory of its clients, such as a pointer in a structure, a service could read and alter whatever it likes.
+/// Copies a response into the caller's output buffers. Returns `DataInvalid`, possibly after a partial copy, if the
+/// response exceeds them. If it could overwrite other memory, such as a pointer in a structure, a service could read
+/// and alter anything in its clients.
 pub fn deliver(function: Function, response: &Response<'_>, regions: &[Region]) -> Result<()> {
     for (address, bytes) in response.output() {
         let end = address.checked_add(bytes.len() as u64).ok_or(Error::DataInvalid)?;
@@ -19,7 +22,7 @@ pub fn deliver(function: Function, response: &Response<'_>, regions: &[Region]) 
         if !regions.iter().any(|region| region.takes_results() && holds(region)) {
             return Err(Error::DataInvalid);
         }
-        // SAFETY: the caller gave this memory for results, and it is as long.
+        // SAFETY: the range was just checked to lie within one of the caller's output buffers.
         unsafe { std::ptr::copy(bytes.as_ptr(), with_exposed_provenance_mut(address as usize), bytes.len()) };
     }
     let is_true = |region: &Region| match region.role {
@@ -30,7 +33,7 @@ pub fn deliver(function: Function, response: &Response<'_>, regions: &[Region]) 
     if regions.iter().all(is_true) { Ok(()) } else { Err(Error::DataInvalid) }
 }
 
-/// Whether a response writes all of this memory. Services write it from its beginning on.
+/// Whether a response writes all of this range. Services write it in ascending order.
 fn has(response: &Response<'_>, start: u64, length: u64) -> bool {
     let reached = response.output().fold(start, |reached, (address, bytes)| match address <= reached {
         true => reached.max(address + bytes.len() as u64),
@@ -39,16 +42,16 @@ fn has(response: &Response<'_>, start: u64, length: u64) -> bool {
     reached - start >= length
 }
 
-/// Whether programs read the results that come with this return value.
+/// Whether programs read the outputs of a call with this return value.
 fn is_read(function: Function, code: CK_RV) -> bool {
     // The other attributes are valid (§5.7.5).
     let partly = [CKR_ATTRIBUTE_SENSITIVE, CKR_ATTRIBUTE_TYPE_INVALID, CKR_BUFFER_TOO_SMALL];
     code == CKR_OK || function == Function::C_GetAttributeValue && partly.contains(&code)
 }
 
-/// Whether the number that is now at `place` is true.
+/// Whether the count at `address` fits the buffer, and the response has written that many items.
 fn counts(response: &Response<'_>, place: u64, items: Items) -> bool {
-    // SAFETY: the caller's place for a number, which the function reads, too.
+    // SAFETY: this is the caller's pointer to a count, which the function also accesses.
     let count = unsafe { with_exposed_provenance::<CK_ULONG>(place as usize).read_unaligned() };
     if count == CK_UNAVAILABLE_INFORMATION && response.code != CKR_OK {
         return true;
@@ -62,7 +65,7 @@ mod tests {
     use super::*;
     use strongroom_client::protocol::Writer;
 
-    /// The answer of a service that writes these bytes to this address.
+    /// Builds a response that writes these bytes to this address.
     fn answer(address: u64, bytes: &[u8]) -> Vec<u8> {
         let mut answer = Writer::default();
         answer.word(0);
@@ -83,7 +86,7 @@ mod tests {
         let regions = [region(&mut structure, Role::Read), region(&mut result, Role::Result)];
         let (read, given) = (regions[0].address, regions[1].address);
         let take = |answer: &[u8]| deliver(Function::C_Sign, &Response::parse(answer)?, &regions);
-        // A pointer in a structure that the function reads, and places beside the result.
+        // Rejected: a pointer in a structure that the function reads, and addresses just outside the output.
         for (address, length) in [(read, 24), (read + 8, 8), (given - 1, 1), (given, 9), (u64::MAX, 2)] {
             assert_eq!(take(&answer(address, &vec![1; length])), Err(Error::DataInvalid));
         }

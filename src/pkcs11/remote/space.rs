@@ -1,4 +1,4 @@
-//! A service's copies of a client's memory, while a thread answers one call.
+//! The service's copy of a client's memory, on which a thread executes one call.
 
 use super::{Access, by_name};
 use crate::calls_are_intercepted;
@@ -10,7 +10,7 @@ use strongroom_client::pkcs11::function::Function;
 use strongroom_client::protocol::{Given, Request, Writer};
 use strongroom_crypto::guarded::heap;
 
-/// Memory that the client has at `address`. Its copy begins at `start` among the bytes of all.
+/// A region of the client's memory at `address`. Its copy starts at offset `start` in the shared buffer.
 struct Region {
     address: u64,
     start: usize,
@@ -20,20 +20,20 @@ struct Region {
 
 #[derive(Default)]
 struct Space {
-    /// The heap wipes them, as all memory that is freed.
+    /// The copies of all regions. The allocator zeroizes them when they are freed, like all heap memory.
     bytes: Vec<u8>,
     regions: Vec<Region>,
-    /// What the function wrote: where it is at the client, where here, and how much.
+    /// The ranges that the function has written: client address, offset in `bytes`, and length.
     written: Vec<(u64, usize, usize)>,
 }
 
 thread_local! {
-    // Without a destructor: other libraries may still call this one while a thread ends.
+    // This has no destructor, because other libraries may still call this one while a thread exits.
     static SPACE: RefCell<ManuallyDrop<Option<Space>>> = const { RefCell::new(ManuallyDrop::new(None)) };
 }
 
 impl Region {
-    /// Where the copy of a piece of the client's memory begins, if that is in this region.
+    /// Returns the offset of the copy of a client's address range, if this region contains it.
     fn place(&self, address: u64, length: usize) -> Option<usize> {
         let offset = usize::try_from(address.checked_sub(self.address)?).ok()?;
         (offset.checked_add(length)? <= self.length).then_some(self.start + offset)
@@ -42,7 +42,7 @@ impl Region {
 
 impl Space {
     fn new(given: &[Given<'_>]) -> Result<Space> {
-        /// Any C structure may begin there.
+        /// An alignment that suits every C structure.
         const ALIGNED: usize = 16;
         let room = |one: &Given<'_>| one.length.next_multiple_of(ALIGNED);
         let (mut bytes, mut end) = (heap::zeros(given.iter().map(room).sum())?, 0);
@@ -70,12 +70,13 @@ impl Space {
         if access == Access::Write {
             self.written.push((address, start, length));
         }
-        // Without a reference to the bytes: the function still has pointers to others of them.
+        // Create no reference to the bytes: the function still holds pointers into other parts of them.
         Some(self.bytes.as_mut_ptr().wrapping_add(start))
     }
 }
 
-/// The copy of the client's memory. On a thread that answers no client, the address itself.
+/// Translates a client's address into its copy. On a thread that is not serving a client, returns the address
+/// unchanged.
 pub fn find(pointer: *const u8, length: usize, access: Access) -> Result<*mut u8> {
     SPACE.with_borrow_mut(|space| match space.as_mut() {
         None => Ok(pointer.cast_mut()),
@@ -83,19 +84,19 @@ pub fn find(pointer: *const u8, length: usize, access: Access) -> Result<*mut u8
     })
 }
 
-/// Tells if this thread of a service answers a client.
+/// Whether this thread is executing a client's call at a service.
 pub fn is_answering() -> bool {
     calls_are_intercepted() && SPACE.with_borrow(|space| space.is_some())
 }
 
-/// Runs a client's call over copies of its memory, and writes and returns what it returned. `HostMemory` if there is no
-/// memory for the copies or for the results: then the function did not run.
+/// Executes a client's call on copies of its memory, writes the response, and returns the call's return value. Returns
+/// `HostMemory`, without running the function, if there is no memory for the copies or the response.
 pub fn answer(function: Function, request: &Request<'_>, answer: &mut Writer) -> Result<CK_RV> {
     let space = Space::new(&request.memory)?;
     let results = request.memory.iter().filter(|one| one.content.is_none());
     answer.reserve(results.map(|one| one.length).sum(), heap::room_for)?;
     SPACE.with_borrow_mut(|place| **place = Some(space));
-    // SAFETY: this thread has a space.
+    // SAFETY: this thread's `SPACE` was set above.
     let code = unsafe { by_name::call(function, &request.words) };
     let space = SPACE.with_borrow_mut(|space| space.take()).unwrap_or_default();
     let code: CK_RV = code.unwrap_or(CKR_FUNCTION_NOT_SUPPORTED);
