@@ -1,4 +1,4 @@
-//! Who is at the other end of a socket, as the kernel knows it.
+//! Peer credentials of a Unix socket connection (`SO_PEERCRED`).
 #![allow(unsafe_code)]
 
 use std::io::{Error, ErrorKind, Result};
@@ -6,13 +6,14 @@ use std::os::fd::AsRawFd;
 use std::os::unix::net::UnixStream;
 use strongroom_token::audit::Process;
 
-/// The process that connected, and its account. The process has number 0 if it is in a container whose processes cannot be
-/// seen from here. rustix takes that number for an error, and loses the account.
+/// Returns the connecting process and its uid. The pid is 0 if the peer is in a container whose processes are not
+/// visible here. This calls libc directly, because rustix treats that pid as an error and drops the uid.
 pub fn process(stream: &UnixStream) -> Result<(Process, u32)> {
     let mut peer = libc::ucred { pid: 0, uid: 0, gid: 0 };
     let whole = size_of_val(&peer) as libc::socklen_t;
     let mut length = whole;
-    // SAFETY: the kernel writes at most `length` bytes to `peer`, which has as many, and any bytes are a `ucred`.
+    // SAFETY: the kernel writes at most `length` bytes to `peer`, which is that large, and any bytes are a valid
+    // `ucred`.
     let answer = unsafe {
         libc::getsockopt(
             stream.as_raw_fd(),
@@ -25,7 +26,7 @@ pub fn process(stream: &UnixStream) -> Result<(Process, u32)> {
     if answer != 0 {
         return Err(Error::last_os_error());
     }
-    // Without the whole answer the account would be root's.
+    // After a short read the uid could still be 0, which would mean root.
     if length != whole {
         return Err(ErrorKind::InvalidData.into());
     }

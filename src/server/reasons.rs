@@ -1,9 +1,10 @@
-//! Which reasons for a refusal a client may know. The service's own log has all of them.
+//! Filters the error details that are sent to clients. The service's log always has the full details.
 
 use super::callers::Caller;
 use strongroom_base::error::{Error, Reasons};
 
-/// Whether the reasons for this error are about what the caller gave. Those for the others are about the host, such as its files.
+/// Returns whether this error's details describe the caller's input. Details of other errors describe the host, such as
+/// its files.
 pub fn concerns_caller(error: Error) -> bool {
     !matches!(
         error,
@@ -18,11 +19,11 @@ pub fn concerns_caller(error: Error) -> bool {
     )
 }
 
-/// The reasons to send with a refusal. An account that can read the token's files gets all.
+/// Returns the details to send with an error response. An account that can read the token files gets all of them.
 pub fn for_caller<'a>(caller: &Caller, reasons: &'a Reasons) -> Vec<(Error, &'a str)> {
     let shown = |(error, reason): &'a (Error, String)| match *error {
         error if caller.account.is_of_the_house() => Some((error, &**reason)),
-        // It would tell which users exist.
+        // The details would reveal which users exist.
         Error::PinIncorrect => None,
         error if concerns_caller(error) => Some((error, &**reason)),
         error => Some((error, "the service's log has the reason")),

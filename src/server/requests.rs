@@ -1,4 +1,5 @@
-//! Executes the requests of one connection of our own library (docs/protocol.md): C functions, and the protocol's own requests.
+//! Executes the requests of one native-protocol connection (docs/protocol.md): PKCS#11 functions, and protocol-specific
+//! requests.
 
 use super::callers::Caller;
 use super::clients::Admitted;
@@ -18,13 +19,14 @@ pub struct Executor<'a> {
     client: &'a Admitted<'a>,
     /// What sealed session objects are bound to.
     scope: Vec<u8>,
-    /// The last request logged in, or set a new PIN.
+    /// Whether the previous request logged in or set a new PIN.
     has_proved_pin: bool,
-    /// The files of the logins that are kept for this connection.
+    /// The resumable login files created for this connection.
     pub kept: Vec<PathBuf>,
 }
 
-/// An enrolled client's objects open until it is revoked, and those of a Unix account until the machine restarts.
+/// Returns the scope to which a caller's sealed session objects are bound. They can be restored until an enrolled
+/// client is revoked or, for a Unix account, until the machine reboots.
 fn scope(caller: &Caller) -> Vec<u8> {
     match &caller.enrolled {
         Some(enrolled) => [b"client ", enrolled.client.secret()].concat(),
@@ -45,7 +47,8 @@ impl<'a> Executor<'a> {
         }
     }
 
-    /// Writes the response to a request, and returns its return value. `HostMemory` if it was not executed, and nothing written.
+    /// Executes a request, writes its response and returns its return code. Fails with `HostMemory` if nothing was
+    /// executed or written.
     pub fn execute(&mut self, request: &Request<'_>, response: &mut Writer) -> Result<CK_RV> {
         use Function::*;
         let has_proved_pin = std::mem::take(&mut self.has_proved_pin);

@@ -1,4 +1,5 @@
-//! Answers each connection on a thread of its own: programs at a socket, and clients that have passed their TLS handshake.
+//! The server's connection handling: one thread per connection, for local programs on a Unix socket and for remote
+//! clients that have completed the TLS handshake.
 
 use super::callers::{Account, Caller, Enrolled};
 use super::clients::{Admitted, Clients};
@@ -27,7 +28,7 @@ use strongroom_token::Token;
 use strongroom_token::audit::Process;
 use strongroom_token::session::application::{Application, Host};
 
-/// Answers programs until its process ends.
+/// Serves the tokens to clients for the lifetime of the process.
 pub struct Server {
     host: Host,
     applications: Applications,
@@ -35,7 +36,7 @@ pub struct Server {
     clients: Clients,
 }
 
-/// What a client's C_Initialize and C_Finalize do.
+/// Adapts a client's application, quota and counters to the p11-kit protocol handler.
 struct Calls<'a>(&'a Application<'a>, &'a Admitted<'a>);
 
 impl p11_kit::Application for Calls<'_> {
@@ -57,12 +58,12 @@ impl p11_kit::Application for Calls<'_> {
 }
 
 impl Server {
-    /// `accounts`: the numbers of the accounts that the configuration names, in its order.
-    /// It is never freed, because its threads use it to the end.
+    /// Creates the server and starts its background threads. `accounts` holds the uids of the configured client
+    /// accounts, in configuration order. The server is leaked, because its threads use it until the process exits.
     pub fn new(config: Config, accounts: &[u32]) -> Result<&'static Server> {
         let clients = Clients::new(&config.service, accounts);
         let (host, applications) = (Host::new(config.slots)?, Applications::default());
-        // Calls come with copies of their clients' memory.
+        // Calls operate on copies of the client's memory, so they must be intercepted.
         intercept_calls();
         share::limit_memory(config.service.memory_mib.unwrap_or_else(share::half_of_memory));
         let most = clients.login_time();
@@ -81,19 +82,19 @@ impl Server {
         self.host.tokens()
     }
 
-    /// What its clients did since it began.
+    /// Returns the clients' usage metrics since startup.
     pub fn numbers(&self) -> BTreeMap<Group, Numbers> {
         self.clients.numbers()
     }
 
-    /// Answers a program at a socket, until it hangs up.
+    /// Serves a local client on a Unix socket until it disconnects.
     pub fn converse(&'static self, stream: UnixStream) -> io::Result<()> {
         let (process, uid) = peer::process(&stream)?;
         let mut stream = Stream::plain(stream);
         let socket = Arc::clone(stream.socket());
         let admit = || self.clients.admit(self.clients.on_this_host(process.clone(), uid)?, &socket);
-        // Root and the service's own account may ask who is connected, even if there is no place for another client. All
-        // others take a place before they say anything, so that silent connections count.
+        // Root and the service's account may request the status even when the connection limit is reached. All others
+        // are admitted before their first byte, so that silent connections count towards the limit.
         let may_ask = Account::Unix(uid).is_of_the_house();
         let admitted = if may_ask { None } else { admit() };
         if !may_ask && admitted.is_none() {
@@ -102,7 +103,7 @@ impl Server {
             return Ok(());
         }
         stream.limit(Some(SILENCE))?;
-        // Only looked at: p11-kit's protocol reads it again.
+        // Only peek, because the p11-kit handler reads this byte itself.
         let mut first = [0];
         recv(&socket, &mut first, RecvFlags::PEEK)?;
         let is_ours = [STATUS, LOG_OUT, FIRST].contains(&first[0]) || agreed(first[0]).is_some();
@@ -119,7 +120,8 @@ impl Server {
         self.answer(&admitted, &mut stream, first[0])
     }
 
-    /// Answers a client of a token, until it hangs up or is revoked. The stream's time is limited until its first word.
+    /// Serves an enrolled client until it disconnects or is revoked. The stream must have a timeout, which is lifted
+    /// after the first byte.
     pub fn answer_client(
         &'static self,
         mut stream: Stream,
@@ -142,11 +144,11 @@ impl Server {
         self.answer(&admitted, &mut stream, first[0])
     }
 
-    /// Answers by the protocol that begins with this byte.
+    /// Dispatches a connection to the protocol that its first byte selects.
     fn answer(&'static self, admitted: &Admitted<'_>, stream: &mut Stream, first: u8) -> io::Result<()> {
         stream.limit(None)?;
         let (most, socket) = ((self.config.request_mib as usize) << 20, Arc::clone(stream.socket()));
-        // A service that ends in order reads no more, and still answers.
+        // During a graceful shutdown the read side is closed, but calls in progress must still complete.
         client::compute_for(Box::new(move || !has_hung_up(&socket) || self.clients.is_closed()));
         Process::answered(admitted.caller().process.clone(), || match first {
             _ if agreed(first).is_some() => {
@@ -167,9 +169,9 @@ impl Server {
         application.run(|| p11_kit::serve(socket, &Calls(&application, admitted), most))
     }
 
-    /// Ends the logins of a user whom the client names, and answers how many there were.
+    /// Ends the logins of the user named by the client, and responds with their number.
     fn log_out(&self, stream: &mut Stream) -> io::Result<()> {
-        /// The longest name has fewer bytes.
+        /// Exceeds the length of any valid name.
         const MOST: u64 = 1024;
         let mut name = String::new();
         stream.take(MOST).read_to_string(&mut name)?;
@@ -179,10 +181,11 @@ impl Server {
         stream.write_all(answer.as_bytes())
     }
 
-    /// Ends the connections of clients that were revoked, and logins that were ended, at whatever host. For ever.
+    /// Runs forever, closing the connections of revoked clients and ending invalidated logins, whichever host made the
+    /// change.
     fn follow_clients(&self) -> ! {
         loop {
-            // A token that cannot be read now is asked again.
+            // A token that is unreadable now is checked again in the next round.
             for token in self.tokens() {
                 let _ = self.follow_clients_of(token);
             }
@@ -195,20 +198,21 @@ impl Server {
         if connected.is_empty() {
             return Ok(());
         }
-        // A host that was removed from its cluster would hear of no revocation.
+        // A host removed from its cluster no longer receives revocations, so it must drop all clients.
         let known = if token.was_removed()? { Vec::new() } else { token.client_ids()? };
         let known: BTreeSet<_> = known.into_iter().collect();
         let mut names = BTreeMap::new();
         for (caller, socket) in connected {
             let Some(Enrolled { client, .. }) = &caller.enrolled else { continue };
             if !names.contains_key(&client.users) {
-                // Users who cannot be read must not keep a revoked client connected.
+                // A failure to read the users must not keep a revoked client connected.
                 names.insert(client.users.clone(), token.users_of(client).ok());
             }
             let why = if !known.contains(&client.id) || client.has_expired() {
                 "it is no client of this host any more"
             } else if names[&client.users].as_ref().is_some_and(|now| *now != caller.users) {
-                // A connection knows its users by name, and another user may get that name. Its program comes back by itself.
+                // A connection's allowlist holds user names, which another user could take over. The client reconnects
+                // automatically.
                 "one of its users was renamed or deleted"
             } else {
                 continue;
@@ -221,7 +225,7 @@ impl Server {
         token.ready()
     }
 
-    /// Ends logins that are older than the configuration allows, for ever.
+    /// Runs forever, ending logins that exceed the configured maximum age.
     fn end_old_logins(&self, most: Duration) -> ! {
         loop {
             self.host.end_logins(&|login| login.age() >= most);
@@ -229,22 +233,22 @@ impl Server {
         }
     }
 
-    /// Ends all connections, and waits until what they had is wiped and recorded.
+    /// Closes all connections, and waits until their state is wiped and recorded.
     pub fn stop(&self) {
         self.clients.hang_up();
     }
 }
 
-/// What a request has besides its data, in bytes.
+/// The allowance for a request's overhead beyond its data, in bytes.
 const MORE: usize = 1 << 20;
 
-/// How long a connection may say nothing before its first word.
+/// How long a new connection may wait before sending its first byte.
 const SILENCE: Duration = Duration::from_secs(10);
 
-/// How often the service looks for logins that are too old.
+/// How often the service checks for expired logins.
 const A_MOMENT: Duration = Duration::from_secs(10);
 
-/// How often it looks for clients that were revoked.
+/// How often the service checks for revoked clients.
 const FOLLOW: Duration = Duration::from_millis(200);
 
 /// Whether the client closed the connection, or this service did.

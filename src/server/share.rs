@@ -1,5 +1,5 @@
-//! What one account may take of the service, so that the others go on: memory, and calls at the same time. Connections are
-//! counted in `clients`.
+//! Per-account quotas on memory and concurrent calls, so that one account cannot starve the others. Connection limits
+//! are enforced in `clients`.
 
 use super::callers::Account;
 use parking_lot::{Condvar, Mutex};
@@ -9,7 +9,7 @@ use std::sync::Arc;
 use strongroom_crypto::guarded::heap::owners::{self, HOUSE, LAST, Owner};
 use strongroom_crypto::memory_limit;
 
-/// How many calls of one account run at once, for each processor. The others of this account wait.
+/// The maximum number of concurrent calls per account and CPU. Further calls wait.
 const AT_ONCE: usize = 8;
 
 pub struct Share {
@@ -23,15 +23,16 @@ struct Places {
     freed: Condvar,
 }
 
-/// A call that runs, until this is dropped.
+/// A permit for one running call, released on drop.
 pub struct Turn<'a>(Option<&'a Places>);
 
-/// The accounts that were here since the service began.
+/// The quotas of all accounts that have connected since startup.
 #[derive(Default)]
 pub struct Shares(BTreeMap<Account, Arc<Share>>);
 
 impl Shares {
-    /// The share of an account. So many accounts that there are no numbers left share the last one's memory.
+    /// Returns an account's quota, creating it on first use. Once the memory owner ids run out, further accounts share
+    /// the last one.
     pub fn of(&mut self, account: &Account) -> Arc<Share> {
         let next = Owner::try_from(self.0.len() + 1 + usize::from(HOUSE)).unwrap_or(LAST).min(LAST);
         let new = || {
@@ -44,12 +45,12 @@ impl Shares {
 }
 
 impl Share {
-    /// For root and the service's own account: whatever others do, there is room for these.
+    /// Returns the quota of root and the service's account, which other accounts cannot exhaust.
     pub fn of_the_house() -> Share {
         Share { owner: HOUSE, places: None }
     }
 
-    /// From now on, this thread's memory belongs to the account.
+    /// Charges this thread's future allocations to the account.
     pub fn take_memory(&self) {
         owners::work_for(self.owner);
     }
@@ -81,7 +82,7 @@ impl Drop for Turn<'_> {
     }
 }
 
-/// Limits the memory of all clients together to so many MiB, and that of each account to three quarters of it.
+/// Limits the total memory of all clients to `mib` MiB, and each account to three quarters of that.
 pub fn limit_memory(mib: u32) {
     let all = (mib as usize) << 20;
     owners::count(all / 4 * 3, all);
@@ -92,11 +93,11 @@ pub fn half_of_memory() -> u32 {
     let host = rustix::system::sysinfo();
     let host = host.totalram as u64 * u64::from(host.mem_unit);
     let all = memory_limit::most().map_or(host, |most| most.min(host));
-    // A few long requests need this much.
+    // The minimum leaves space for a few large requests.
     u32::try_from(all >> 21).unwrap_or(u32::MAX).max(256)
 }
 
-/// Counts towards the memory of all clients together, until it is dropped.
+/// An amount of memory charged to the clients' total until this value is dropped.
 pub struct MemoryCharge(isize);
 
 impl MemoryCharge {
@@ -117,14 +118,14 @@ fn mapping_limit() -> Option<u64> {
     [Resource::Data, Resource::As].into_iter().filter_map(|resource| getrlimit(resource).current).min()
 }
 
-/// The bytes that clients may take: `memory_mib`, but no more than half of what the process or its cgroup may have.
+/// Returns the bytes that clients may use: `memory_mib`, capped at half of the process or cgroup limit.
 pub fn usable_memory(memory_mib: Option<u32>) -> u64 {
     let configured = u64::from(memory_mib.unwrap_or_else(half_of_memory)) << 20;
     let limits = mapping_limit().into_iter().chain(memory_limit::most());
     limits.map(|limit| limit / 2).fold(configured, u64::min)
 }
 
-/// How many idle connections, each with a thread, fit into half of what the process or its cgroup may have.
+/// Returns how many idle connections, each with a thread, fit into half of the process or cgroup memory limit.
 pub fn usable_threads(stack_size: usize) -> usize {
     /// The buffers of an idle connection, and the part of its stack that is in use.
     const RESIDENT: u64 = 80 << 10;

@@ -1,4 +1,4 @@
-//! Requests and answers, and what a client gets without a login.
+//! Tests of the admin protocol: message encoding, streaming, and what an unauthenticated client can access.
 
 use super::serve;
 use crate::callers::Caller;
@@ -80,7 +80,7 @@ fn what_is_written_is_read() {
     }
 }
 
-/// Commands and services of different versions talk to each other, so these bytes stay.
+/// The CLI and the service may be of different versions, so this encoding must not change.
 #[test]
 fn a_request_is_written_as_ever() {
     let mut request = Writer::after(Vec::new());
@@ -108,8 +108,8 @@ fn a_list_takes_no_more_memory_than_allowed() {
     assert_eq!(read::<Vec<Vec<()>>>(&written(&nested)), Err(Fault::Nonsense), "1002 items together");
 }
 
-/// Runs `work` with a session of a client that may log in as these people. The token has the officer so, and the users
-/// user and bob, each with a key.
+/// Runs `f` with a session of a client that may log in as `users`. The token has the officer `so`, and the users `user`
+/// and `bob` with one key each.
 fn at_service(users: &[&str], work: impl FnOnce(&Session, &Path)) {
     let folder = tempfile::tempdir().unwrap();
     let host = Host::new(vec![SlotConfig::for_test(folder.path())]).unwrap();
@@ -121,8 +121,8 @@ fn at_service(users: &[&str], work: impl FnOnce(&Session, &Path)) {
         let served = scope.spawn(|| {
             let counts = Counts::of_this_thread();
             let client = listener.accept().unwrap().0;
-            // A client whose call takes long asks over another connection whether the service hangs. While somebody listens
-            // here and does not answer, it does.
+            // During a slow call, the client probes the service's health over a second connection. A listener that
+            // never responds would make the service look hung, so close it.
             drop(listener);
             std::io::Read::read_exact(&mut &client, &mut [0]).unwrap();
             let caller = Caller::on_this_host(Default::default(), u32::MAX, users);
@@ -239,7 +239,7 @@ fn a_long_list_comes_in_parts() {
     });
 }
 
-/// The result of an operation that was started, over data in parts.
+/// Streams `data` through an already started operation, and returns its output.
 fn in_parts(session: &Session, purpose: Purpose, data: &[u8]) -> Result<Vec<u8>> {
     let mut all = Vec::new();
     for part in data.chunks(session.part()) {
@@ -272,7 +272,7 @@ fn a_long_ciphertext_is_verified_before_anything_is_given() {
         wrong[MOST] ^= 1;
         assert_eq!(check(body, &[0; 16]), Err(Error::EncryptedDataInvalid));
         assert_eq!(check(&wrong, tag), Err(Error::EncryptedDataInvalid));
-        // Before the tag is verified, and for other parts than before, nothing is given.
+        // No plaintext is released before the tag is verified, or for data other than what was verified.
         start(Purpose::Decrypt);
         session.check(&body[..9], false).unwrap();
         assert_eq!(session.update(Purpose::Decrypt, &body[..9]), Err(Error::EncryptedDataInvalid));
@@ -293,7 +293,7 @@ fn a_request_that_is_too_long_is_not_sent() {
     });
 }
 
-/// Whatever bytes change, reading a request ends, and takes no more than it may.
+/// Parsing a randomly corrupted request always terminates and stays within its limits.
 #[test]
 fn changed_requests_are_read_or_refused() {
     let mut request = Writer::after(Vec::new());

@@ -1,4 +1,4 @@
-//! The protocol, byte by byte. What the functions themselves do is tested elsewhere.
+//! Byte-level tests of the p11-kit protocol. The PKCS#11 functions themselves are tested elsewhere.
 
 use super::calls::CALLS;
 use super::wire::{Reader, Stop, Writer};
@@ -14,8 +14,8 @@ use strongroom_client::transport::stream::Socket;
 
 const HANDSHAKE: &[u8] = b"PRIVATE-GNOME-KEYRING-PKCS11-PROTOCOL-V-1";
 
-/// Counts what it is asked for. The library itself is not initialised, so each call of a function fails without
-/// touching anything.
+/// A mock application that counts calls. The library is not initialised, so every PKCS#11 function fails without side
+/// effects.
 #[derive(Default)]
 struct Counter {
     begun: Cell<u32>,
@@ -66,7 +66,7 @@ fn frame(number: u32, request: &[u8]) -> Vec<u8> {
     [&number.to_be_bytes(), &[0; 4], &(request.len() as u32).to_be_bytes()[..], request].concat()
 }
 
-/// What a client gets that sends all this and hangs up.
+/// Sends `sent` as a client and disconnects. Returns the server's result and the bytes that it sent back.
 fn talk(sent: &[u8], application: &Counter, message: usize) -> (std::io::Result<()>, Vec<u8>) {
     let (mut ours, theirs) = UnixStream::pair().unwrap();
     ours.write_all(sent).unwrap();
@@ -161,7 +161,7 @@ fn a_stranger_is_not_initialized() {
     assert_eq!((application.begun.get(), application.calls.get(), application.failed.get()), (0, 1, 1));
 }
 
-/// Requests with all kinds of arguments, each with the versions that write it so.
+/// Returns sample requests covering all argument kinds, each with the protocol version that it is encoded for.
 fn samples() -> Vec<(Vec<u8>, u8)> {
     let session = [0, 0, 0, 0, 0, 0, 0, 1];
     // CKA_CLASS, CKA_TOKEN, CKA_LABEL, CKA_ALLOWED_MECHANISMS, and CKA_WRAP_TEMPLATE with an attribute inside.
@@ -224,7 +224,7 @@ fn counts_and_lengths_are_not_believed() {
     let random = request(64, &[&[0; 8][..], b"\x7f\xff\xff\xff"].concat());
     assert_eq!(run(&random, 1).unwrap().last(), Some(&(CKR_HOST_MEMORY as u8)));
     assert_eq!(Reader::new(b"abc").numbers(u32::MAX), Err(Stop::Malformed));
-    // Templates inside templates, without end.
+    // Excessively nested templates.
     let deep = b"\0\0\0\x01\x40\0\x02\x11\x01\0\0\0\x18".repeat(1000);
     assert_eq!(
         run(&request(20, &[&[0; 8], &deep[..]].concat()), 1).unwrap().last(),

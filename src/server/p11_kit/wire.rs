@@ -1,16 +1,16 @@
-//! Numbers and byte arrays on the wire. All that is read comes from a stranger, so nothing here trusts a length.
+//! Encoding of integers and byte arrays in the p11-kit protocol. All input is untrusted, so every length is checked.
 
 use cryptoki_sys::{CK_RV, CK_ULONG};
 use std::ptr::null_mut;
 use strongroom_base::error::Error;
 use zeroize::{Zeroize, Zeroizing};
 
-/// Why a request is not carried out.
+/// The reason why a request is not executed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stop {
     /// The request breaks the protocol, so nothing that follows can be trusted. The connection ends.
     Malformed,
-    /// The client gets this return value, and may go on.
+    /// The call fails with this return code, and the connection stays open.
     Refused(CK_RV),
 }
 
@@ -22,23 +22,23 @@ impl From<Error> for Stop {
 
 pub type Result<T> = std::result::Result<T, Stop>;
 
-/// The length that stands for NULL in place of an array.
+/// The array length that encodes NULL.
 const NULL: u32 = u32::MAX;
-/// p11-kit takes no array of this length or a longer one.
+/// The smallest array length that p11-kit rejects.
 pub const TOO_LONG: usize = 0x7fff_ffff;
 
-/// What is left of a request.
+/// A cursor over the unread part of a request.
 #[derive(Clone, Copy)]
 pub struct Reader<'a>(&'a [u8]);
 
-/// An argument that is a pointer with a length. Without bytes, the pointer was NULL.
+/// A pointer-and-length argument. `bytes` is `None` if the pointer was NULL.
 pub struct Data<'a> {
     pub bytes: Option<&'a [u8]>,
     pub length: CK_ULONG,
 }
 
 impl Data<'_> {
-    /// For functions that only read.
+    /// Returns the pointer for a C function, which must not write through it.
     pub fn pointer(&self) -> *mut u8 {
         self.bytes.map_or(null_mut(), |bytes| bytes.as_ptr().cast_mut())
     }
@@ -69,17 +69,17 @@ impl<'a> Reader<'a> {
         self.fixed().map(|[byte]| byte)
     }
 
-    /// 32 bits: lengths, counts and types.
+    /// Reads a 32-bit integer, used for lengths, counts and types.
     pub fn short(&mut self) -> Result<u32> {
         self.fixed().map(u32::from_be_bytes)
     }
 
-    /// 64 bits: a CK_ULONG.
+    /// Reads a 64-bit `CK_ULONG`.
     pub fn number(&mut self) -> Result<CK_ULONG> {
         self.fixed().map(|bytes| u64::from_be_bytes(bytes) as CK_ULONG)
     }
 
-    /// `count` numbers. The count is checked before there is memory for them.
+    /// Reads `count` values of type `CK_ULONG`. The count is checked against the input before memory is allocated.
     pub fn numbers(&mut self, count: u32) -> Result<Vec<CK_ULONG>> {
         const WIDTH: usize = size_of::<u64>();
         let bytes = self.take((count as usize).checked_mul(WIDTH).ok_or(Stop::Malformed)?)?;
@@ -87,7 +87,7 @@ impl<'a> Reader<'a> {
         (0..count).map(|_| numbers.number()).collect()
     }
 
-    /// A length and as many bytes; `None` for NULL.
+    /// Reads a length-prefixed byte array, or `None` for NULL.
     pub fn array(&mut self) -> Result<Option<&'a [u8]>> {
         match self.short()? {
             NULL => Ok(None),
@@ -95,7 +95,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// An array behind a byte that says whether it is there. Otherwise only its length is.
+    /// Reads a presence byte, followed by the array if it is present, or else by its length only.
     pub fn data(&mut self) -> Result<Data<'a>> {
         if self.byte()? == 0 {
             return Ok(Data { bytes: None, length: self.short()? as CK_ULONG });
@@ -105,7 +105,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// An answer under construction. No copy of it stays behind when its memory grows.
+/// A response being built. When the buffer grows, the old one is wiped.
 #[derive(Default)]
 pub struct Writer(Zeroizing<Vec<u8>>);
 
@@ -118,7 +118,7 @@ impl Writer {
         &mut self.0
     }
 
-    /// Wipes what is behind this place.
+    /// Truncates the response to `length` bytes, wiping the rest.
     pub fn cut(&mut self, length: usize) {
         if let Some(rest) = self.0.get_mut(length..) {
             rest.zeroize();
@@ -126,7 +126,7 @@ impl Writer {
         }
     }
 
-    /// Gives memory back that only an unusual answer needed.
+    /// Frees the buffer if an unusually large response grew it beyond `max_capacity`.
     pub fn shrink(&mut self, usual: usize) {
         if self.0.capacity() > usual {
             self.0 = Zeroizing::default();
@@ -148,7 +148,7 @@ impl Writer {
         self.raw(&[byte]);
     }
 
-    /// A length, a count or a type. Those of this server fit.
+    /// Writes a length, count or type as 32 bits. All values that this server writes fit.
     pub fn short(&mut self, number: usize) {
         self.raw(&(number as u32).to_be_bytes());
     }

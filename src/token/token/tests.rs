@@ -1,4 +1,5 @@
-//! People and their objects. Several tokens on one file stand for several processes.
+//! Tests of accounts and object access, and the shared fixture. Several `Token` values on one file simulate several
+//! processes.
 
 mod altered;
 mod deletion;
@@ -38,7 +39,7 @@ impl House {
         House::of(strongroom_model::config::ResetPolicy::Keeps, &[])
     }
 
-    /// With further officers, whose passwords are `pw-name` like those of users.
+    /// Creates a fixture with additional officers. Like users, they have the password `pw-name`.
     pub fn of(reset_policy: strongroom_model::config::ResetPolicy, officers: &[&str]) -> House {
         let folder = tempfile::tempdir().unwrap();
         let config = SlotConfig { reset_policy, ..SlotConfig::for_test(folder.path()) };
@@ -66,7 +67,7 @@ impl House {
         house
     }
 
-    /// A token as another process would have it.
+    /// Opens the token as a separate process would.
     pub fn process(&self) -> Token {
         Token::new(self.config.clone())
     }
@@ -80,13 +81,13 @@ pub fn insert(token: &Token, access: Access<'_>, object: Object) -> Result<Handl
     token.insert_all(access, vec![object], &|| Note::of(Event::Generate)).map(|handles| handles[0])
 }
 
-/// The headers of all objects. Logout counters are records of the same kind, but no objects.
+/// Returns the headers of all objects, excluding client records and logout counters, which are stored as the same kind.
 fn objects(store: &Store) -> Vec<crate::store::Header> {
     let all = store.list(crate::store::Kind::Object).unwrap();
     all.into_iter().filter(|header| !records::client::is_record(header)).collect()
 }
 
-/// The processor time of this thread, which does not count other work on the machine.
+/// Returns this thread's CPU time, which is unaffected by other load on the machine.
 pub fn processor_time() -> std::time::Duration {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
     std::time::Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
@@ -105,7 +106,7 @@ pub fn key(label: &str, private: bool) -> Object {
     draft.complete(vec![(CKA_VALUE, Value::Secret([7; 32][..].into()))]).unwrap()
 }
 
-/// A key that an officer may trust.
+/// Returns a wrapping key that is eligible to be marked as trusted.
 pub fn wrapping_key(label: &str) -> Object {
     let mut key = key(label, true);
     for kind in [CKA_WRAP, CKA_LOCAL, CKA_ALWAYS_SENSITIVE, CKA_NEVER_EXTRACTABLE] {
@@ -183,7 +184,7 @@ fn other_processes_changes_are_seen() {
     there.destroy(access(&theirs), far).unwrap();
     assert_eq!(here.object(access(&mine), handle).err(), Some(Error::ObjectHandleInvalid));
     assert!(here.find(access(&mine), &named("renamed")).unwrap().is_empty());
-    // Another process initialises the token anew: the old login opens nothing.
+    // Another process reinitialises the token, which invalidates the old login.
     there.initialize(OFFICER, "anew").unwrap();
     assert!(insert(&here, access(&mine), key("late", true)).is_err());
     assert!(here.log_in(Role::User, None, b"pw-user").is_err());

@@ -1,5 +1,5 @@
-//! Somebody with the seal key, or a member of the cluster that was taken over, writes a user's record: with a public key of
-//! their own, and the user's real keys as unlinked ones. Nobody's login encrypts anything for that key.
+//! Tests with a tampered user record. An attacker with the seal key, or a compromised cluster member, inserts their own
+//! public key and lists the user's real keys as unlinked. No login may encrypt anything for that key.
 
 use super::reset::login;
 use super::*;
@@ -11,9 +11,9 @@ use strongroom_model::config::ResetPolicy;
 /// What the attacker changes in a user's record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Attack {
-    /// The public key alone. The user's password stays right.
+    /// Only the public key. The user's password remains valid.
     PublicKey,
-    /// Keys and a password of the attacker, as a member of a cluster can send them.
+    /// The keys and the password, as a compromised cluster member could replace them.
     Everything,
 }
 
@@ -44,7 +44,7 @@ impl Attacker {
         Attacker { keys, user: id }
     }
 
-    /// Whether the attacker has a way to anything of the user: earlier keys, or data keys.
+    /// Returns whether the attacker can decrypt any of the user's earlier keys or data keys.
     fn opens_something(&self, token: &Token) -> bool {
         let store = token.store().unwrap();
         let user = store.user(self.user).unwrap().unwrap();
@@ -106,7 +106,7 @@ fn sharing_gives_a_false_public_key_only_what_is_shared_with_it() {
     let [early, late] =
         ["early", "late"].map(|label| insert(&token, access(&bob), key(label, true)).unwrap());
     let attacker = Attacker::alters(&token, "alice", Attack::PublicKey);
-    // Alice shares a key and changes her password. Her login has put the record right before bob shares with her.
+    // Alice shares a key and changes her password. Her login repairs the record before bob shares with her.
     let there = house.process();
     let alice = login(&there, Role::User, "alice");
     let hers = there.find(access(&alice), &named("hers")).unwrap()[0];
@@ -118,7 +118,7 @@ fn sharing_gives_a_false_public_key_only_what_is_shared_with_it() {
     let again = house.process();
     let alice = again.log_in(Role::User, Some("alice"), b"pw-next").unwrap();
     assert!(opens(&again, &alice, "early") && opens(&again, &login(&again, Role::User, "bob"), "hers"));
-    // What the threat model leaves open: bob cannot know that her record is false.
+    // A known gap in the threat model: bob cannot detect that her record is forged.
     let attacker = Attacker::alters(&token, "alice", Attack::PublicKey);
     assert!(!attacker.opens_something(&token));
     token.share(access(&bob), late, &["alice"]).unwrap();
@@ -133,13 +133,14 @@ fn a_member_that_was_taken_over_gets_nobodys_keys() {
     let alice = own_password(&token, "alice");
     insert(&token, access(&alice), key("hers", true)).unwrap();
     let attacker = Attacker::alters(&token, "alice", Attack::Everything);
-    // Alice's own password is a former one now. Neither that try nor an officer's login hands anything over.
+    // Alice's real password now counts as a former one. Neither trying it nor an officer's login leaks any keys.
     let there = house.process();
     assert_eq!(there.log_in(Role::User, Some("alice"), b"pw-alice").err(), Some(Error::PinIncorrect));
     assert_eq!(there.user("alice").unwrap().unwrap().failures, 0);
     let officer = there.log_in(Role::Officer, None, OFFICER).unwrap();
     assert!(!attacker.opens_something(&token));
-    // The way back: a new password brings keys that nobody else has, and then the former password opens the others.
+    // Recovery: a new password generates keys that only alice has, and the former password then unlocks the earlier
+    // ones.
     there.reset_password(access(&officer), "alice", b"pw-reset").unwrap();
     let alice = there.log_in(Role::User, Some("alice"), b"pw-reset").unwrap();
     assert_eq!(there.recall(access(&alice), b"pw-alice").err(), Some(Error::ActionProhibited));
@@ -163,8 +164,8 @@ fn a_pin_with_an_unknown_name_locks_nobody() {
         let user = token.user(name).unwrap().unwrap();
         assert_eq!((user.failures, user.locked), (0, false));
     }
-    // A password may look like a name and a password, and is right until such PINs were wrong too often. With the
-    // user's own name before it, it always is.
+    // A password may itself look like `name:password`. It is accepted until too many such PINs have failed, and always
+    // when prefixed with the user's name.
     let user = login(&token, Role::User, "user");
     token.set_pin(access(&user), b"pw-user", b"user:horse:correct").unwrap();
     let guess =
@@ -232,7 +233,7 @@ fn what_the_caller_made_is_found_first() {
     let first = |token: &Token, login: &Arc<Login>| token.find(access(login), &named("backup")).unwrap()[0];
     assert_eq!(first(&there, &alice), hers);
     assert!(there.is_own(access(&alice), hers).unwrap());
-    // New keys encrypt everything anew, and what was given stays such.
+    // Key renewal re-encrypts everything, but transferred objects must not become the user's own creations.
     let alice = there.set_pin(access(&alice), b"pw-alice", b"pw-alice").unwrap().expect("new keys");
     let found = there.find(access(&alice), &named("backup")).unwrap();
     let own = found.iter().map(|one| there.is_own(access(&alice), *one).unwrap()).collect::<Vec<_>>();

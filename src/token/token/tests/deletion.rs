@@ -1,8 +1,8 @@
-//! Users who are deleted while they work in other processes.
+//! Tests of deleting users who are logged in from other processes.
 
 use super::*;
 
-/// A key that is only in memory.
+/// Creates a session key.
 fn session_key(token: &Token, login: &Arc<Login>) -> Handle {
     let mut object = key("in memory", true);
     object.set(CKA_TOKEN, Value::Bool(false));
@@ -20,7 +20,7 @@ fn a_deleted_user_is_out_of_every_process() {
     let kept = session_key(&there, &alice);
     assert!(there.key(access(&alice), kept).is_ok() && there.key(access(&alice), stored).is_ok());
 
-    // She owns something, so nobody can delete her by accident.
+    // She owns objects, so deleting her requires `destroy`.
     assert_eq!(here.delete_user(access(&officer), "alice", false), Err(Error::ActionProhibited));
     assert!(there.key(access(&alice), stored).is_ok());
     assert_eq!(here.delete_user(access(&officer), "alice", true), Ok(1));
@@ -36,14 +36,14 @@ fn a_deleted_user_is_out_of_every_process() {
     assert_eq!(again.err(), Some(Error::PinIncorrect));
     assert!(insert(&there, access(&bob), key("his", true)).is_ok());
 
-    // A new user with her name is somebody else.
+    // A new user with the same name is a different account.
     here.create_user(access(&officer), "alice", Role::User, b"pw-alice").unwrap();
     let other = there.log_in(Role::User, Some("alice"), b"pw-alice").unwrap();
     assert!(there.find(access(&other), &named("hers")).unwrap().is_empty());
     assert!(here.verify(&mut |_, _| {}).unwrap().faults.is_empty());
 }
 
-/// The other process does not look at the file in between. The write itself checks the user, in its transaction.
+/// The other process does not poll the file in between, so the write transaction itself must check the user.
 #[test]
 fn nothing_is_stored_for_someone_deleted_a_moment_ago() {
     let house = House::new();

@@ -1,4 +1,4 @@
-//! Which logins end with a new password, and how an officer stops a user at once.
+//! Tests of which logins a password change ends, and of locks by an officer.
 
 use super::reset::{QUORUM, login, with_objects};
 use super::*;
@@ -10,18 +10,18 @@ fn alice(token: &Token) -> Arc<Login> {
     login(token, Role::User, "alice")
 }
 
-/// Another process notices what this one changed.
+/// Makes a token pick up other processes' changes.
 fn looks(token: &Token) {
     token.look(&token.store().unwrap()).unwrap();
 }
 
-/// How many private objects this login opens.
+/// Returns the number of private keys that this login can use.
 fn opens(token: &Token, login: &Arc<Login>) -> usize {
     let found = token.find(access(login), &vec![(CKA_PRIVATE, Value::Bool(true))]).unwrap();
     found.iter().filter(|handle| token.key(access(login), **handle).is_ok()).count()
 }
 
-/// An officer asks for a reset of alice's password, and another one approves it if the policy wants that.
+/// Returns an officer who may reset alice's password, after obtaining approval if the policy requires it.
 fn approved(token: &Token, policy: ResetPolicy) -> Arc<Login> {
     let so = login(token, Role::Officer, "so");
     if policy == QUORUM {
@@ -36,7 +36,7 @@ fn ones_own_new_password_ends_logins_when_it_is_told_to() {
     for policy in POLICIES {
         let house = with_objects(policy, &["other", "third"]);
         let (here, there) = (house.process(), house.process());
-        // The first own password brings new keys anyway.
+        // Replacing the temporary password always renews the keys.
         let mine = here.set_pin(access(&alice(&here)), b"pw-alice", b"pw-alice").unwrap().unwrap();
         let (hers, user) = (alice(&there), login(&there, Role::User, "user"));
         assert!(here.set_pin(access(&mine), b"pw-alice", b"pw-alice").unwrap().is_none());
@@ -51,7 +51,7 @@ fn ones_own_new_password_ends_logins_when_it_is_told_to() {
             (0, 2, 1),
             "{policy:?}"
         );
-        // Officers can still give a new password, and it opens what the policy promises.
+        // Officers can still reset the password, and the objects survive as the policy specifies.
         let so = approved(&here, policy);
         here.reset_password(access(&so), "alice", b"pw-alice").unwrap();
         let left = if policy == ResetPolicy::Destroys { 0 } else { 2 };
@@ -76,7 +76,7 @@ fn an_officers_new_password_ends_logins_when_it_is_told_to() {
         assert!(hers.ended(), "{policy:?}");
         let left = if destroys { 0 } else { 2 };
         assert_eq!((opens(&there, &hers), opens(&there, &alice(&there))), (0, left), "{policy:?}");
-        // The next reset works, too, and so does the first own password.
+        // A later reset still works, and so does replacing its temporary password.
         let so = approved(&here, policy);
         here.reset_password(access(&so), "alice", b"pw-alice").unwrap();
         let own = here.set_pin(access(&alice(&here)), b"pw-alice", b"pw-alice").unwrap().unwrap();
@@ -110,7 +110,7 @@ fn an_officer_stops_a_user_at_once_and_nothing_is_lost() {
         assert_eq!(here.lock_user(access(&hers), "user"), Err(Error::UserNotLoggedIn));
         assert_eq!(here.lock_user(access(&so), "so"), Err(Error::ActionProhibited));
         here.lock_user(access(&so), "alice").unwrap();
-        // What she writes is refused even before her process looks at the file.
+        // Her writes are rejected even before her process polls the file.
         assert_eq!(insert(&there, access(&hers), key("late", true)), Err(Error::UserNotLoggedIn));
         looks(&there);
         assert!(hers.ended() && opens(&there, &hers) == 0, "{policy:?}");

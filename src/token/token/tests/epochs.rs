@@ -1,5 +1,4 @@
-//! A member is removed and an epoch begins. The test stands in for the network: it hands each member what another
-//! sends.
+//! Tests of member removal and epoch rotation. The test simulates the network by passing records between the members.
 
 use super::members::{all_sent, founded};
 use super::*;
@@ -7,7 +6,7 @@ use crate::store::{BodyKey, Change, Kind, Mark, RecordRow};
 use crate::token::Joining;
 use crate::token::cluster::epochs::{Learned, learn};
 
-/// A host that joined, with all records.
+/// Joins a new host to the cluster, and copies all records to it.
 fn joined(first: &Token, name: &str) -> (tempfile::TempDir, Token) {
     let officer = first.log_in(Role::Officer, None, OFFICER).unwrap();
     let asks = Joining::new(name).unwrap();
@@ -67,7 +66,7 @@ fn who_is_removed_gets_no_later_epoch() {
     one.keep_epoch(access(&officer), &one.store().unwrap(), &new).unwrap();
     let sent = all_sent(&one);
     assert!(sent.iter().any(|row| row.record.header.kind == Kind::Gone && row.record.header.id == other));
-    // The member that stays takes the new secret. The one that was removed gets none, and knows why.
+    // The remaining member obtains the new secret. The removed one does not, and can tell that it was removed.
     for token in [&two, &out] {
         give(token, &sent);
         give(token, std::slice::from_ref(&new.row));
@@ -76,7 +75,7 @@ fn who_is_removed_gets_no_later_epoch() {
     assert_eq!(as_member(&two, learn), Learned::default(), "once");
     assert_eq!(as_member(&out, learn), Learned { new: None, missing: Some(2) });
     assert_eq!((two.was_removed(), out.was_removed()), (Ok(false), Ok(true)));
-    // The removed host has what is written from now on, but cannot open it.
+    // The removed host may receive later writes, but cannot decrypt them.
     let handle = insert(&one, access(&alice), key("after", true)).unwrap();
     let made = all_sent(&one);
     let alice = one.set_pin(access(&alice), b"pw-alice", b"alice-new").unwrap().unwrap_or(alice);
@@ -96,7 +95,7 @@ fn who_is_removed_gets_no_later_epoch() {
     assert!(tell("strongroom cluster").is_none());
     give(&two, &made);
     give(&two, &changed);
-    // Each member encrypts everything again by itself, and the earlier epoch is closed.
+    // Each member re-encrypts its records independently, and then drops the earlier epoch.
     assert_eq!((finish(&one), finish(&two)), (vec![1], vec![1]));
     assert_eq!(one.epoch(), Ok((2, 0)));
     assert_eq!(one.store().unwrap().summary().unwrap(), two.store().unwrap().summary().unwrap());

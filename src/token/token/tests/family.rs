@@ -1,4 +1,5 @@
-//! A key is all its versions: what its owner says of it holds for each of them, from then on.
+//! Tests that an owner's changes to a key, such as sharing or suspension, apply to all of its current and future
+//! versions.
 
 use super::*;
 use strongroom_model::object::Template;
@@ -16,7 +17,7 @@ fn suspended(value: bool) -> Template {
     set(CKA_STRONGROOM_SUSPENDED, Value::Bool(value))
 }
 
-/// A key of alice's with three versions, the first one first, and who uses it.
+/// A fixture with one of alice's keys in three versions, oldest first, and the logins that use it.
 struct Family {
     token: Token,
     alice: Arc<Login>,
@@ -40,13 +41,13 @@ impl Family {
         self.versions[2]
     }
 
-    /// Which versions somebody may use.
+    /// Returns the indexes of the versions that a login can use.
     fn used_by(&self, login: &Arc<Login>) -> Vec<usize> {
         let uses = |at: &usize| self.token.key(access(login), self.versions[*at]).is_ok();
         (0..self.versions.len()).filter(uses).collect()
     }
 
-    /// The same session as of `alice`, for one version at a time.
+    /// Returns an access for alice whose changes apply to a single version only.
     fn alone(&self) -> Access<'_> {
         self.token.change_one_version(2);
         Access { session: 2, ..access(&self.alice) }

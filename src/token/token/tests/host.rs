@@ -1,10 +1,10 @@
-//! The host's own identity (AU): what it may do, to which file it belongs, and how a file gets one.
+//! Tests of the host identity (AU): its permissions, its binding to one token file, and its creation.
 
 use super::*;
 use crate::store::Kind;
 use crate::token::records::host::{Appliance, NAME, load};
 
-/// What the host tries with the access that it has.
+/// Attempts each kind of operation with the appliance user's access.
 #[test]
 fn the_host_opens_uses_and_manages_nothing() {
     let house = House::new();
@@ -36,7 +36,7 @@ fn the_host_opens_uses_and_manages_nothing() {
     assert_eq!(token.unlock(au, "alice").err(), forbidden);
     assert_eq!(token.init_pin(au, b"new-password").err(), forbidden);
     assert_eq!(token.audit_lines(au, 1, |_, _| true).err(), forbidden);
-    // Its keys are new at each login, so the records have nothing for them.
+    // Its keys are random for each login, so they decrypt no record.
     for object in store.list(Kind::Object).unwrap().into_iter().filter(|header| header.owner != Id::NONE) {
         let wrapped = store.load_key(object.id, object.owner).unwrap().unwrap();
         assert!(host.keys.open_data_key(object.id, object.owner, &wrapped).is_err());
@@ -95,7 +95,7 @@ fn an_identity_stays_with_its_file_and_its_token() {
     assert_ne!(now, here);
     assert_eq!(first[1], ("appliance-made".into(), now.fingerprint()));
     assert_eq!(made().len(), 2);
-    // An altered row is noticed, and so is one that was cut off.
+    // Both a modified and a truncated row are detected.
     let mut changed = row().unwrap();
     changed[20] ^= 1;
     for wrong in [changed, kept[..40].to_vec()] {

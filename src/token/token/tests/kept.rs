@@ -1,16 +1,16 @@
-//! Logins that programs have back after their service ended.
+//! Tests of resumable logins, which clients restore after a service restart.
 
 use super::reset::login;
 use super::*;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// The refusal of a login that does not come back.
+/// Returns whether resuming a login fails with `UserNotLoggedIn`.
 fn refused(token: &Token, secret: &[u8], most: Option<Duration>) -> bool {
     token.log_in_again(secret, most).is_err_and(|error| error == Error::UserNotLoggedIn)
 }
 
-/// A login of this user that was kept: its secret and its file.
+/// Saves a resumable login for this user, and returns its secret and file.
 fn kept(token: &Token, name: &str) -> (Vec<u8>, PathBuf) {
     let (secret, file) = token.keep_login(&login(token, Role::User, name)).unwrap();
     (secret.to_vec(), file)
@@ -28,7 +28,7 @@ fn a_kept_login_opens_what_its_user_has() {
     let again = after.log_in_again(&secret, None).unwrap();
     let found = after.find(access(&again), &named("mine")).unwrap();
     assert_eq!(after.resolve(access(&again), found[0]).unwrap().1.id().to_string(), id);
-    // It holds no secret of its own: neither the program's, nor the user's keys.
+    // The file contains neither the client's secret nor the user's keys in plaintext.
     let content = std::fs::read(&file).unwrap();
     let has = |secret: &[u8]| content.windows(secret.len()).any(|bytes| bytes == secret);
     assert!(!has(&secret) && !has(&again.keys.own) && !has(&again.keys.private));
@@ -56,7 +56,7 @@ fn a_login_that_is_altered_or_over_does_not_come_back() {
     std::fs::write(&file, &content[..20]).unwrap();
     assert!(refused(&token, &secret, None));
 
-    // Another token under the same name, even with the same file beside it.
+    // Another token rejects the secret, even for the same user name and with a copy of the login file.
     std::fs::write(&file, &content).unwrap();
     let other = House::new();
     let other = other.process();

@@ -1,4 +1,4 @@
-//! How passwords are counted when many processes and threads log in at once.
+//! Tests of failed-login counting, including concurrent logins from many processes and threads.
 
 use super::*;
 use crate::store::{BodyKey, Kind};
@@ -30,7 +30,7 @@ fn failures_count_across_processes() {
     assert!(bob.locked && bob.failures == 5);
 }
 
-/// What a dozen processes get that log in as bob at the same time.
+/// Logs in as bob from 12 simulated processes at once, and returns their errors.
 fn logins_at_once(house: &House, password: fn(usize) -> Vec<u8>) -> Vec<Option<Error>> {
     let start = std::sync::Barrier::new(12);
     let attempt = |number| {
@@ -82,7 +82,7 @@ fn a_login_without_the_memory_to_try_is_no_wrong_guess() {
     let token = house.process();
     let store = token.store().unwrap();
     let bob = || store.user_named("bob").unwrap().unwrap();
-    // Argon2id refuses this cost, as it does when memory is short. So no password is tried.
+    // Argon2id rejects this cost, as it does when memory is short, so the password is never checked.
     let id = bob().header.id;
     store
         .write(|change| {
@@ -146,7 +146,7 @@ fn a_password_that_is_changed_while_the_old_one_is_stretched_is_tried_again() {
     assert_eq!(record(&here, "alice").failures, 1, "it counts once");
 }
 
-/// Earlier builds noted an attempt in field 14 before they tried it. When they were killed, the number stayed.
+/// Earlier builds counted an attempt in field 14 before checking it, and left the count behind if they were killed.
 #[test]
 fn attempts_that_an_earlier_build_left_are_nothing() {
     const ATTEMPTS: u64 = 14;

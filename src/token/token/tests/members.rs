@@ -1,5 +1,4 @@
-//! A token that is a member of a cluster: how it becomes one, and when a change is done. The test plays the other
-//! members.
+//! Tests of cluster membership: joining, the outbox and quorum writes. The test simulates the other members.
 
 use super::*;
 use crate::store::sync_lock::{Condition, SyncLock};
@@ -20,7 +19,7 @@ pub fn founded(house: &House) -> Token {
     token
 }
 
-/// Answers everything in the outbox, and notes that the other members have it.
+/// Returns all records in the outbox, and marks them as replicated.
 pub fn all_sent(token: &Token) -> Vec<RecordRow> {
     let store = token.store().unwrap();
     let sent = store.outgoing(1000, |_| true).unwrap();
@@ -65,12 +64,12 @@ fn a_host_joins_by_an_officers_yes_and_a_code() {
     let welcome = token.welcome(access(&officer), &request).unwrap();
     let secrets = token.store().unwrap().ring().encode();
     assert!(!welcome.sealed.windows(8).any(|part| secrets.windows(8).any(|secret| part == secret)));
-    // It opens for no other host, and not when it was altered.
+    // The response cannot be decrypted by another host, or after tampering.
     assert!(Joining::new("two").unwrap().open(&welcome.sealed).is_err());
     let mut altered = welcome.sealed.clone();
     altered[40] ^= 1;
     assert!(asks.open(&altered).is_err());
-    // An answer from a stranger's token opens, but has another code.
+    // A response from an unrelated token decrypts, but has a different confirmation code.
     let his = foreign.log_in(Role::Officer, None, OFFICER).unwrap();
     let his = foreign.welcome(access(&his), &request).unwrap();
     assert_ne!(asks.open(&his.sealed).unwrap().code(), welcome.code);
@@ -115,21 +114,21 @@ fn what_the_members_lack_is_known() {
     let sent = all_sent(&token);
     let made = sent.iter().find(|whole| whole.record.header.kind == Kind::Object).unwrap();
     assert_eq!(Some(made.record.header.author), store.member_id().unwrap());
-    // A record that changed while it was on its way still has to be sent.
+    // A record that changed while it was being sent must be sent again.
     token.modify(access(&alice), handle, named("new")).unwrap();
     let old = store.outgoing(10, |_| true).unwrap();
     token.modify(access(&alice), handle, named("newer")).unwrap();
     let as_member = (&*store, store.member_id().unwrap().unwrap());
     token.write_from_members(as_member, |change| change.sent(&old[0])).unwrap();
     assert_eq!(store.pending().unwrap(), 1);
-    // A destroyed object leaves a trace, but no keys.
+    // A destroyed object leaves a tombstone without keys.
     token.destroy(access(&alice), handle).unwrap();
     let gone = all_sent(&token).pop().unwrap();
     assert_eq!((gone.record.header.kind, gone.record.header.id), (Kind::Gone, made.record.header.id));
     assert!(gone.keys.is_empty() && gone.terms.is_empty());
     assert!(store.holders(made.record.header.id).unwrap().is_empty());
     assert_eq!(token.verify(&mut |_, _| {}).unwrap().faults, Vec::<String>::new());
-    // A token that was initialised anew is in no cluster, and takes nothing that is meant for the old one.
+    // A reinitialised token is in no cluster, and rejects records meant for the old token.
     let anew = house.process();
     anew.initialize(OFFICER, "anew").unwrap();
     assert_eq!((anew.member_id().unwrap(), anew.store().unwrap().pending().unwrap()), (None, 0));
@@ -165,7 +164,7 @@ fn a_quorum_write_tells_what_became_of_it() {
     let count = || token.find(access(&alice), &Vec::new()).unwrap().len();
     let before = count();
     let make = |label: &str| insert(&token, access(&alice), key(label, true));
-    // No agent runs, or it is cut off: nothing was done.
+    // With no agent, or a partitioned one, nothing is changed.
     assert_eq!(make("alone").err(), Some(Error::TokenWriteProtected));
     let sync_lock = SyncLock::become_for(token.path()).unwrap().unwrap();
     let cut_off = Condition { last_error: "etcd cannot be reached".into(), ..Condition::default() };
@@ -176,7 +175,7 @@ fn a_quorum_write_tells_what_became_of_it() {
     sync_lock.tell(&Condition { connected: true, ..Condition::default() }).unwrap();
     assert_eq!(make("pending").err(), Some(Error::Pending));
     assert_eq!(count(), before + 1);
-    // The agent sends the change, or another member was faster.
+    // Simulates an agent that either sends the change or reports a lost conflict.
     let agent = |overrules: bool| {
         let other = house.process();
         std::thread::spawn(move || {

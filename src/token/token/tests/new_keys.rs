@@ -1,5 +1,5 @@
-//! The first password that a user chooses, and an attacker who gave the one before. The attacker has the file and the
-//! seal key, then and later, and kept everything that they could compute.
+//! Tests of key renewal when a user replaces a temporary password. The attacker set that password, has the token file
+//! and the seal key both before and after, and keeps every secret that they could derive.
 
 use super::reset::{QUORUM, Thief, login, with_objects};
 use super::shareholders::officer;
@@ -14,7 +14,8 @@ fn user(token: &Token, name: &str) -> Arc<Login> {
     login(token, Role::User, name)
 }
 
-/// The user chooses a password, and logs in with it. It is the same one again, because only the new keys matter here.
+/// Replaces a temporary password and returns the new login. The same password is reused, because only the key renewal
+/// matters here.
 fn own(token: &Token, login: &Arc<Login>, password: &[u8]) -> Arc<Login> {
     token.set_pin(access(login), password, password).unwrap().expect("new keys")
 }
@@ -28,7 +29,7 @@ fn versions(token: &Token) -> BTreeMap<Id, u64> {
     objects(&token.store().unwrap()).into_iter().map(|header| (header.id, header.version)).collect()
 }
 
-/// All encrypted data keys, as they lie in the file.
+/// Returns all wrapped data keys, as stored in the file.
 fn wrapped(token: &Token) -> Vec<Vec<u8>> {
     let store = token.store().unwrap();
     let of = |id: Id| store.holders(id).unwrap().into_iter().map(move |holder| (id, holder));
@@ -55,8 +56,8 @@ fn who_gave_a_password_opens_nothing_after_the_first_own_one() {
         let (alice, bob, third) = (user(&token, "alice"), user(&token, "bob"), officer(&token, "third"));
         let his = insert(&token, access(&bob), key("his", true)).unwrap();
         token.share(access(&bob), his, &["alice"]).unwrap();
-        // Whoever gave alice's password logs in as alice, and keeps everything. With `keeps`, an officer has the reset
-        // key as well, and opens everything anyway: the next test is about that.
+        // The attacker who set alice's password logs in as her and copies all secrets. With `keeps`, an officer also
+        // has the reset key and can decrypt everything anyway; a separate test covers that.
         let givers = if policy == ResetPolicy::Keeps { vec![&alice] } else { vec![&alice, &third] };
         let mut thief = Thief::new(&store, &givers);
         thief.keep();
@@ -68,7 +69,7 @@ fn who_gave_a_password_opens_nothing_after_the_first_own_one() {
         let late = insert(&token, access(&alice), key("late", true)).unwrap();
         token.share(access(&alice), late, &["user"]).unwrap();
         thief.look();
-        // None of alice's objects opens. Bob's object opens until he changes it: the attacker has its present data key.
+        // The attacker can decrypt none of alice's objects, but still has the data key of bob's until he modifies it.
         assert_eq!(thief.opens(), (1, 4), "{policy:?}");
         token.modify(access(&bob), his, named("renamed")).unwrap();
         assert_eq!(thief.opens(), (0, 4), "{policy:?}");
@@ -102,7 +103,7 @@ fn who_knew_a_chosen_password_opens_also_what_comes_after_the_next_one() {
     insert(&token, access(&alice), key("late", true)).unwrap();
     thief.look();
     assert_eq!(thief.opens(), (3, 3));
-    // What helps.
+    // A reset followed by a user-chosen password locks the attacker out.
     let so = officer(&token, "so");
     token.reset_password(access(&so), "alice", b"pw-alice").unwrap();
     let alice = own(&token, &user(&token, "alice"), b"pw-alice");
@@ -127,8 +128,8 @@ fn with_keeps_an_officer_opens_what_he_could_anyway() {
     assert_eq!(token.find(access(&alice), &named("hers")).unwrap().len(), 1);
     let next = own(&token, &alice, b"pw-alice");
     assert_ne!(alice.keys.public, next.keys.public);
-    // The first password that an officer chooses: they can reset passwords as before, and whoever made them opens no
-    // later reset key.
+    // After an officer replaces a temporary password, they can still reset passwords, and the officer who created them
+    // cannot decrypt later reset keys.
     token.create_user(access(&so), "late", Role::Officer, b"pw-late").unwrap();
     let former = officer(&token, "late");
     let late = own(&token, &former, b"pw-late");
@@ -151,7 +152,7 @@ fn a_quorum_still_resets() {
     token.reset_password(access(&so), "alice", b"pw-alice").unwrap();
     let alice = user(&token, "alice");
     assert_eq!(token.find(access(&alice), &named("hers")).unwrap().len(), 1);
-    // The officer who finished the reset kept alice's keys. The next password that she chooses ends that.
+    // The officer who completed the reset copied alice's keys. Her next password change replaces them.
     let store = token.store().unwrap();
     let mut thief = Thief::new(&store, &[&so, &alice]);
     thief.keep();
@@ -178,7 +179,7 @@ fn it_happens_once_and_other_logins_end() {
         assert_eq!(insert(&there, access(&far), key("x", true)).err(), Some(Error::UserNotLoggedIn));
         let far = user(&there, "alice");
         assert!(there.object(access(&far), hers).is_ok(), "the handle stays");
-        // From then on, her keys are her own, and another password does not change them.
+        // Her password is no longer temporary, so another change keeps her keys.
         assert!(here.set_pin(access(&next), b"pw-alice", b"hers-alone").unwrap().is_none());
         assert_eq!(versions(&here), renewed, "{policy:?}");
         assert!(!far.ended() && there.object(access(&far), hers).is_ok());
@@ -203,7 +204,7 @@ fn a_failure_changes_nothing() {
     let token = house.process();
     let alice = user(&token, "alice");
     let store = token.store().unwrap();
-    // One of her data keys is replaced by bytes that do not open.
+    // Corrupt one of her wrapped data keys.
     let id = *versions(&token).keys().next_back().unwrap();
     store.write(|change| change.put_key(id, alice.user, &[7; 60])).unwrap();
     let before = (versions(&token), wrapped(&token));

@@ -1,10 +1,10 @@
-//! What an officer does between the check of a password and what follows from it.
+//! Tests of races between a password check and a concurrent password reset, password change or deletion.
 
 use super::*;
 use crate::token::records::user::ReadUsers;
 use strongroom_model::config::ResetPolicy;
 
-/// The officer acts while the user's C_SetPIN stretches the new password.
+/// The officer acts while the user's C_SetPIN is running the KDF on the new password.
 #[test]
 fn an_officers_reset_or_deletion_is_the_later_word() {
     for policy in [ResetPolicy::Keeps, ResetPolicy::Destroys] {
@@ -36,7 +36,7 @@ fn an_officers_reset_or_deletion_is_the_later_word() {
             assert!(log_in(b"her-own").is_err() && log_in(old.as_bytes()).is_err());
             assert_eq!(log_in(b"the officer's").is_ok(), !deleted);
         }
-        // The other way round: the user is first, and the officer's later password counts.
+        // In the reverse order the user changes it first, and the officer's later password wins.
         let user = here.log_in(Role::User, Some("user"), b"pw-user").unwrap();
         here.set_pin(access(&user), b"pw-user", b"her-own").unwrap();
         there.reset_password(access(&so), "user", b"the officer's").unwrap();
@@ -56,7 +56,7 @@ fn who_is_deleted_while_he_logs_in_is_not_let_in() {
         let password = if name == "so" { OFFICER.to_vec() } else { format!("pw-{name}").into_bytes() };
         let keys = here.prove(&store, &user, &password, None).unwrap();
         match name {
-            // The user gets new keys, and what the old ones opened is gone.
+            // The reset gives the user new keys, and destroys the objects that the old ones protected.
             "bob" => there.reset_password(access(&so), name, b"the officer's").unwrap(),
             _ => drop(there.delete_user(access(&so), name, true).unwrap()),
         }
@@ -68,7 +68,8 @@ fn who_is_deleted_while_he_logs_in_is_not_let_in() {
     assert!(!other.ended());
 }
 
-/// Two people, or two scripts, change a password at the same time. One new password holds, and nobody is locked out.
+/// Two callers change a password at the same time. Exactly one new password takes effect, and the user is not locked
+/// out.
 #[test]
 fn of_two_new_passwords_at_once_one_holds() {
     let house = House::new();
@@ -85,7 +86,7 @@ fn of_two_new_passwords_at_once_one_holds() {
     let token = house.process();
     let opens = news.map(|new| token.log_in(Role::User, Some("alice"), new).is_ok());
     assert_eq!(opens.iter().filter(|opens| **opens).count(), 1, "{done:?}");
-    // Whoever was told that it is done has the password.
+    // The caller that got a success result has the working password.
     let believed = done.iter().zip(opens).filter(|(done, _)| done.is_ok());
     assert!(believed.clone().count() == 1 && believed.clone().all(|(_, opens)| opens), "{done:?}");
 }

@@ -14,7 +14,7 @@ struct Clones {
 }
 
 impl Clones {
-    /// Both have the people of `house`.
+    /// Clones the fixture's token, so that both have the same users.
     fn of(house: House) -> Clones {
         let here = house.process();
         let folder = tempfile::tempdir().unwrap();
@@ -109,7 +109,7 @@ fn a_key_goes_with_owner_shares_and_version() {
     clones.there.modify(access(&her), there, named("newest of all")).unwrap();
     assert_eq!(clones.key("alice", "newer"), Err(Error::ActionProhibited));
     assert!(value(&clones.there, &her, "newest of all").is_some());
-    // Nor does it bring back a destroyed one.
+    // Nor does copying restore a destroyed key.
     clones.there.destroy(access(&her), there).unwrap();
     assert_eq!(clones.key("alice", "newer"), Err(Error::ActionProhibited));
     let counts = [events(&clones.here, "replicated-out"), events(&clones.there, "replicated-in")];
@@ -127,7 +127,7 @@ fn only_owners_and_officers_take_keys_there() {
     let shared = clones.here.find(access(&bob), &named("hers")).unwrap()[0];
     let refused = clones.here.replicate(access(&bob), &[shared], &clones.there, access(&his));
     assert_eq!(refused, Err(Error::ActionProhibited), "a sharer");
-    // By the id, too. It is not enough to be the owner or an officer at one of the two tokens.
+    // The same applies to copying by id. The caller must be the owner or an officer at both tokens.
     let hers = person(&clones.there, "alice");
     let (boss, chief) = (officer(&clones.here), officer(&clones.there));
     for (login, there) in [(&bob, &his), (&bob, &hers), (&bob, &chief), (&alice, &his), (&boss, &his)] {
@@ -168,7 +168,7 @@ fn a_key_waits_for_its_people() {
     for name in ["carol", "dave"] {
         assert_eq!(value(&clones.there, &person(&clones.there, name), "hers"), Some(vec![7; 32]));
     }
-    // A password that an officer gives keeps the keys, and can be copied.
+    // A password reset keeps the user's keys, and the new password can be copied.
     clones.here.reset_password(access(&boss), "carol", b"pw-later").unwrap();
     assert_eq!(clones.user("carol"), Ok(Taken::Done));
     assert!(clones.there.log_in(Role::User, Some("carol"), b"pw-carol").is_err());
@@ -176,7 +176,7 @@ fn a_key_waits_for_its_people() {
     assert!(value(&clones.there, &hers, "hers").is_some());
 }
 
-/// The user chooses a password, which brings new keys. It is the same one again.
+/// Replaces a temporary password with the same text, which renews the user's keys.
 fn own(token: &Token, name: &str) {
     let (login, password) = (person(token, name), format!("pw-{name}").into_bytes());
     token.set_pin(access(&login), &password, &password).unwrap().expect("new keys");
@@ -200,14 +200,14 @@ fn keys_reach_users_who_have_other_keys_there() {
         assert_eq!(clones.key("alice", "by her"), Ok(Taken::Done), "{policy:?}");
         assert_eq!(clones.key("alice", "by her"), Ok(Taken::Same), "{policy:?}");
         assert_eq!((opens("before"), opens("by her")), ([true; 2], [true; 2]), "{policy:?}");
-        // With policy `keeps`, an officer can open it for them.
+        // With policy `keeps`, an officer can rewrap the data key for them.
         let alice = person(&clones.here, "alice");
         let handle = clones.here.find(access(&alice), &named("by an officer")).unwrap()[0];
         let id = clones.here.resolve(access(&alice), handle).unwrap().0.unwrap().header.id;
         let keeps = policy == ResetPolicy::Keeps;
         let taken = if keeps { Ok(Taken::Done) } else { Err(Error::ActionProhibited) };
         assert_eq!((clones.record(id), opens("by an officer")), (taken, [keeps; 2]));
-        // She goes there with her new keys, if they open all that she has there.
+        // Alice's record with her new keys is copied only if they can decrypt all her objects at the clone.
         assert_eq!(clones.user("alice"), taken, "{policy:?}");
         assert_eq!((opens("before"), opens("by her")), ([true; 2], [true; 2]), "{policy:?}");
         assert_eq!(clones.there.verify(&mut |_, _| {}).unwrap().faults, Vec::<String>::new());
@@ -292,7 +292,7 @@ fn a_user_comes_with_the_way_back_to_his_keys() {
     // A user who was deleted there stays deleted.
     clones.there.delete_user(access(&officer(&clones.there)), "bob", true).unwrap();
     assert_eq!(clones.user("bob"), Err(Error::ActionProhibited));
-    // An officer who was copied can work there at once, and give passwords.
+    // A copied officer can reset passwords at the clone immediately.
     clones.here.create_user(access(&boss), "second", Role::Officer, b"pw-second").unwrap();
     assert_eq!(clones.user("second"), Ok(Taken::Done));
     let second = clones.there.log_in(Role::Officer, Some("second"), b"pw-second").unwrap();

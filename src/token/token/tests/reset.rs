@@ -1,5 +1,5 @@
-//! The three reset policies, and an attacker who has the file, the seal key and some people's passwords. They use the
-//! store and all keys with a program of their own.
+//! Tests of the three reset policies, against a simulated attacker who has the token file, the seal key and some users'
+//! passwords, and uses the store and the keys directly.
 
 use super::*;
 use crate::store::{BodyKey, Kind};
@@ -10,12 +10,12 @@ use strongroom_model::config::ResetPolicy;
 
 pub const QUORUM: ResetPolicy = ResetPolicy::Quorum { threshold: 2 };
 
-/// The attacker: what their own passwords open, and what follows from that.
+/// An offline attacker, with every key that can be derived from the known passwords.
 pub struct Thief<'a> {
     store: &'a Store,
     users: Vec<User>,
     keys: Vec<UserKeys>,
-    /// What they kept from earlier copies of the file.
+    /// The secrets retained from earlier copies of the file.
     kept_secrets: Vec<Secret>,
     kept_data_keys: Vec<Secret>,
 }
@@ -29,7 +29,7 @@ impl<'a> Thief<'a> {
         thief
     }
 
-    /// Reads the users as they are now, and learns what is possible.
+    /// Reloads the user records, and recovers every user's keys that the known secrets decrypt.
     pub fn look(&mut self) {
         let store = self.store;
         let load = |header: crate::store::Header| {
@@ -40,7 +40,7 @@ impl<'a> Thief<'a> {
         while self.learn() {}
     }
 
-    /// Keeps everything that can be computed from the file as it is.
+    /// Saves every secret that can be derived from the file's current state.
     pub fn keep(&mut self) {
         self.kept_secrets.extend(self.users.iter().flat_map(|user| self.secrets(user)).collect::<Vec<_>>());
         for header in self.store.list(Kind::Object).unwrap() {
@@ -48,7 +48,7 @@ impl<'a> Thief<'a> {
         }
     }
 
-    /// The data keys of an object that the attacker's keys open.
+    /// Returns the data keys of an object that the attacker can unwrap.
     fn data_keys(&self, object: Id) -> Vec<Secret> {
         let holders = self.store.holders(object).unwrap();
         let pairs = holders.iter().flat_map(|holder| self.keys.iter().map(move |keys| (*holder, keys)));
@@ -59,7 +59,7 @@ impl<'a> Thief<'a> {
         pairs.filter_map(open).collect()
     }
 
-    /// The secrets that the attacker's keys open in a user's record: reset keys, and what shares give together.
+    /// Returns candidate secrets for a user's record: reset keys, shares, and combinations of shares.
     fn secrets(&self, of: &User) -> Vec<Secret> {
         let mut secrets: Vec<Secret> = self.kept_secrets.clone();
         for (user, keys) in self.users.iter().flat_map(|user| self.keys.iter().map(move |keys| (user, keys)))
@@ -83,13 +83,13 @@ impl<'a> Thief<'a> {
             secrets.extend(shares.windows(most).filter_map(|some| shamir::combine(some).ok()));
         }
         secrets.extend(shares);
-        // Also secrets that the attacker has anyway, and keys tried for something that they are not made for.
+        // Also try the secrets that the attacker has anyway, and keys meant for other purposes.
         secrets.extend(self.keys.iter().flat_map(|keys| [keys.own.clone(), keys.private.clone()]));
         secrets.extend([&b"password pepper"[..], b""].map(|purpose| self.store.derived_secret(purpose)));
         secrets
     }
 
-    /// Opens one more user's keys, if possible.
+    /// Tries to recover one more user's keys, and returns whether it succeeded.
     fn learn(&mut self) -> bool {
         for user in &self.users {
             if self.keys.iter().any(|keys| keys.public == user.public) {
@@ -107,7 +107,7 @@ impl<'a> Thief<'a> {
         false
     }
 
-    /// How many private objects the attacker can open, and how many there are.
+    /// Returns the number of private objects that the attacker can decrypt, and the total.
     pub fn opens(&self) -> (usize, usize) {
         let private: Vec<_> =
             objects(self.store).into_iter().filter(|header| header.owner != Id::NONE).collect();
@@ -139,7 +139,7 @@ pub fn with_objects(policy: ResetPolicy, officers: &[&str]) -> House {
     house
 }
 
-/// What an attacker with these people's passwords opens.
+/// Returns how many private objects an attacker with these accounts' passwords can decrypt, and the total.
 pub fn opened_by(house: &House, people: &[(Role, &str)]) -> (usize, usize) {
     let token = house.process();
     let accomplices: Vec<_> = people.iter().map(|(role, name)| login(&token, *role, name)).collect();
@@ -161,7 +161,7 @@ fn file_seal_key_and_anothers_password_open_nothing() {
         let house = with_objects(policy, &["other", "third"]);
         assert_eq!(opened_by(&house, &[]), (0, 2), "{policy:?}");
         assert_eq!(opened_by(&house, &[BOB]), (0, 2), "{policy:?}");
-        // The attacker is able to open what is shared with somebody, and what somebody owns.
+        // Positive control: with the password of a grantee or the owner, the attacker does decrypt their objects.
         assert_eq!(opened_by(&house, &[(Role::User, "user")]), (1, 2), "{policy:?}");
         assert_eq!(opened_by(&house, &[(Role::User, "alice")]), (2, 2), "{policy:?}");
     }
@@ -173,7 +173,7 @@ fn file_seal_key_and_anothers_password_open_nothing() {
 /// Threat model, "An officer's password": `destroys`
 #[test]
 fn officers_with_a_program_of_their_own() {
-    // Software can promise no more: with `keeps`, one officer is enough.
+    // This is the limit of a software token: with `keeps`, one officer's password is enough.
     let keeps = with_objects(ResetPolicy::Keeps, &["other", "third"]);
     assert_eq!(opened_by(&keeps, &[OTHER]), (2, 2));
     let quorum = with_objects(QUORUM, &["other", "third"]);
@@ -250,7 +250,7 @@ fn requests_end() {
     change(&|user| user.request.as_mut().unwrap().nonce[0] ^= 1);
     assert_eq!(finish(), refused);
     change(&|user| user.request.as_mut().unwrap().nonce[0] ^= 1);
-    // The request is refused a day later, and when its time lies ahead.
+    // A request is rejected if it is more than a day old, or dated in the future.
     change(&|user| user.request.as_mut().unwrap().begun -= 24 * 60 * 60 + 1);
     assert_eq!(finish(), refused);
     assert!(token.pending_resets(access(&so)).unwrap().is_empty());
@@ -280,11 +280,11 @@ fn a_quorum_is_of_the_officers_of_the_day() {
     token.request_reset(access(&so), "alice").unwrap();
     token.approve_reset(access(&late), "alice").unwrap();
     token.reset_password(access(&so), "alice", b"pw-alice").unwrap();
-    // When another officer sets an officer's password, that officer's shares do not open any more.
+    // After another officer resets an officer's password, that officer's shares can no longer be decrypted.
     token.reset_password(access(&so), "other", b"pw-other").unwrap();
     assert_eq!(opened_by(&house, &[OTHER, BOB]), (0, 2));
     assert_eq!(opened_by(&house, &[OTHER, SO]), (0, 2));
-    // With too few officers, no user can be made.
+    // With too few officers, no user can be created.
     let small = House { config: house.config.clone(), _folder: tempfile::tempdir().unwrap() };
     let config = SlotConfig { path: small._folder.path().join("small.db"), ..small.config };
     let token = Token::new(config);
@@ -377,6 +377,6 @@ fn among_ten_thousand_users_one_is_found_as_fast() {
     println!("find one: {few:?} of 4, {many:?} of 10,004; list all: {list_few:?} of 2,004, {list_many:?}");
     assert!(many < few * 3, "{few:?} of 4, {many:?} of 10,004");
     assert!(list_many < list_few * 15, "five times the users, squared is 25: {list_few:?}, {list_many:?}");
-    // The promise is one second, kept by a debug build, too; the rest is room for a busy machine.
+    // The performance target is one second, which a debug build also meets. The rest is margin for a busy machine.
     assert!(list_many < std::time::Duration::from_secs(3), "{list_many:?}");
 }

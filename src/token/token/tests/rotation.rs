@@ -1,5 +1,5 @@
-//! Versions, suspension and validity: who may change them, what stays, and what happens when others change the key
-//! meanwhile.
+//! Tests of key rotation, suspension and validity dates: permissions, preserved attributes, and races with other
+//! changes.
 
 use super::*;
 use strongroom_model::mechanism::{self, Params};
@@ -11,7 +11,7 @@ fn person(token: &Token, name: &str) -> Arc<Login> {
     token.log_in(Role::User, Some(name), format!("pw-{name}").as_bytes()).unwrap()
 }
 
-/// A P-256 pair (public, private) as C_GenerateKeyPair makes it.
+/// Generates a P-256 key pair as C_GenerateKeyPair does, and returns the public and private handles.
 fn pair(token: &Token, login: &Arc<Login>, label: &str) -> (Handle, Handle) {
     let curve = strongroom_crypto::Curve::P256.oid_der().to_vec();
     let row = mechanism::all().find(|row| row.keys == [CKK_EC] && row.generate_pair.is_some()).unwrap();
@@ -87,7 +87,7 @@ fn a_new_version_takes_the_place_of_the_old_one() {
     assert!(old.flag(CKA_DERIVE) && new.flag(CKA_SIGN) && new.flag(CKA_DERIVE));
     let old_public = object(&here, &alice, public);
     assert!(old_public.flag(CKA_VERIFY) && !old_public.flag(CKA_ENCRYPT));
-    // The key material is new. Everything else is the same, and so is the CKA_ID of both halves.
+    // Only the key material is new. All other attributes are unchanged, including the CKA_ID of both keys.
     let new_public = object(&here, &alice, rotated.public.unwrap());
     assert_ne!(new.bytes(CKA_VALUE), before.bytes(CKA_VALUE));
     assert_eq!(new.bytes(CKA_PUBLIC_KEY_INFO), new_public.bytes(CKA_PUBLIC_KEY_INFO));
@@ -110,7 +110,7 @@ fn a_new_version_takes_the_place_of_the_old_one() {
         before.attributes().len() + 3,
         "and version, series, and what made it"
     );
-    // The sharer has both versions, and the log records the rotation.
+    // The grantee has both versions, and the audit log records the rotation.
     let found = there.find(access(&bob), &Vec::new()).unwrap();
     let labels: Vec<_> = found
         .iter()
@@ -156,14 +156,14 @@ fn a_replaced_version_gets_no_use_back() {
         let value = if kind == CKA_STRONGROOM_SERIES { Value::Bytes(vec![]) } else { Value::Bool(false) };
         assert!(token.modify(access(&alice), handle, set(kind, value)).is_err());
     }
-    // A copy can do no more than the old version, and is no version itself.
+    // A copy has no more usages than the retired version, and is not itself a version of the key.
     let (copy, note) = token.copy(access(&alice), handle, named("copy")).unwrap();
     let copy = token.insert_all(access(&alice), vec![copy], &|| note.clone()).unwrap()[0];
     let stored = object(&token, &alice, copy);
     assert!(!stored.flag(CKA_ENCRYPT) && stored.flag(CKA_DECRYPT) && version::is_retired(&stored));
     assert_eq!(token.versions(access(&alice), copy).unwrap(), [copy]);
     assert_eq!(token.versions(access(&alice), handle).unwrap(), [handle, next.key]);
-    // The uses that are left can be taken away, and the label can be changed. It cannot be replaced again.
+    // The remaining usages can be removed and the label changed, but a retired version cannot be rotated again.
     token.modify(access(&alice), handle, set(CKA_DECRYPT, Value::Bool(false))).unwrap();
     token.modify(access(&alice), handle, named("old")).unwrap();
     assert_eq!(token.rotate(access(&alice), handle).err(), Some(Error::ActionProhibited));
@@ -187,7 +187,7 @@ fn what_cannot_be_replaced_is_not() {
     fleeting.set(CKA_TOKEN, Value::Bool(false));
     let fleeting = insert(&token, access(&alice), fleeting).unwrap();
     assert_eq!(token.rotate(access(&alice), fleeting).err(), Some(Error::ActionProhibited));
-    // A key that may not be modified can still be replaced: its owner decides that, not a template.
+    // An unmodifiable key can still be rotated: that is the owner's decision, not the template's.
     let mut fixed = key("fixed", true);
     fixed.set(CKA_MODIFIABLE, Value::Bool(false));
     let fixed = insert(&token, access(&alice), fixed).unwrap();
@@ -204,7 +204,7 @@ fn a_private_key_without_a_public_one_gets_one() {
     let rotated = token.rotate(access(&alice), private).unwrap();
     let made = object(&token, &alice, rotated.public.unwrap());
     assert!(made.flag(CKA_VERIFY) && !made.is_private() && made.bytes(CKA_LABEL) == b"pair");
-    // The public half goes with the key that is given away.
+    // The public key is transferred together with the private key.
     token.transfer(access(&alice), rotated.key, "bob").unwrap();
     let his = token.rotate(access(&bob), rotated.key).unwrap();
     assert!(version::is_retired(&object(&token, &alice, rotated.public.unwrap())));
@@ -272,7 +272,7 @@ fn a_suspended_key_is_used_by_nobody() {
     assert_eq!(here.modify(access(&alice), handle, twice), Err(Error::TemplateInconsistent));
     let officer = here.log_in(Role::Officer, None, OFFICER).unwrap();
     assert_eq!(events(&here, &officer, &["suspend", "resume"]), ["suspend 1 {}", "resume 1 {}"]);
-    // A session's key can be suspended, too. An object that is no key cannot.
+    // A session key can be suspended too, but an object that is not a key cannot.
     let mut fleeting = key("session", false);
     fleeting.set(CKA_TOKEN, Value::Bool(false));
     let fleeting = insert(&here, access(&alice), fleeting).unwrap();
@@ -336,8 +336,8 @@ fn custody_lost() -> crate::store::Term {
     crate::token::objects::sharing::lost_term()
 }
 
-/// A rotation at the same time as another change of the same key, each in a process of its own. One comes first, both
-/// are complete, and at most one key has the label.
+/// Races a rotation against another change to the same key, in separate processes. The two are serialised, each is
+/// atomic, and at most one key ends up with the label.
 #[test]
 fn a_rotation_races_with_other_changes() {
     let house = House::new();
@@ -381,7 +381,7 @@ fn a_rotation_races_with_other_changes() {
             let his = token.find(access(&bob), &private(&label)).unwrap();
             match (what, rotated) {
                 ("destroy", Err(_)) => assert_eq!((hers.len(), his.len()), (0, 0), "{label}"),
-                // After the rotation, the handle is of the version before, and that alone is given.
+                // If the rotation ran first, the handle refers to the previous version, and only that is transferred.
                 ("transfer", _) => assert_eq!(hers.len() + his.len(), 1, "{label}"),
                 ("share", _) => assert!(hers.len() == 1 && his.len() <= 1, "{label}"),
                 _ => assert_eq!((hers.len(), his.len()), (1, 0), "{label}"),

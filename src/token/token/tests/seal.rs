@@ -1,4 +1,4 @@
-//! Only officers manage seals, the log records it, and no other process is disturbed when one exchanges the seal.
+//! Tests of seal management: it requires an officer, is audited, and does not disturb other processes.
 
 use super::*;
 use crate::token::transaction::Durable;
@@ -63,7 +63,7 @@ fn what_was_done_is_recorded() {
     assert!(house.process().verify(&mut |_, _| {}).unwrap().faults.is_empty());
 }
 
-/// The new key cannot take its place, for example because that is a mount point: everything is as it was.
+/// If the new key cannot be installed, for example because its path is a mount point, nothing changes.
 #[test]
 fn a_rotation_that_cannot_be_finished_is_taken_back() {
     let house = House::new();
@@ -76,7 +76,7 @@ fn a_rotation_that_cannot_be_finished_is_taken_back() {
     let service = Token::new(SlotConfig { seal: credential, ..house.config.clone() });
     let there = service.log_in(Role::Officer, None, OFFICER).unwrap();
     assert_eq!(service.rotate_seal(access(&there), None), Err(Error::ActionProhibited), "not ours to write");
-    // The exchange fails after its first step: the new seal is removed.
+    // The rotation fails after its first step, so the new seal is removed.
     let store = token.store().unwrap();
     let opened = store.opened_by(&house.config.seal).unwrap().unwrap();
     let rotation = crate::store::Rotation::begin(opened, &house.config.seal, None).unwrap();
@@ -86,8 +86,8 @@ fn a_rotation_that_cannot_be_finished_is_taken_back() {
     assert_eq!(events(&token, &officer).last().unwrap(), "seal-removed provider=key seal=2");
 }
 
-/// The new key is in its place, and then everything fails, even reading it. Its seal must stay, because nothing else
-/// will open the token later.
+/// The new key is installed, and then everything fails, even reading it back. Its seal must be kept, because nothing
+/// else can unlock the token later.
 #[test]
 fn a_new_key_that_cannot_be_read_keeps_its_wrapping() {
     let house = House::new();
@@ -117,8 +117,8 @@ fn a_new_key_that_cannot_be_read_keeps_its_wrapping() {
     assert_eq!(token.rotate_seal(access(&officer), None).unwrap().removed, [1, 2]);
 }
 
-/// Whether the new key took its place before the process was killed, or not: the next whole exchange leaves one seal, besides
-/// those that were added.
+/// Whether or not an interrupted rotation installed its new key, the next complete rotation leaves only its own seal
+/// and the explicitly added ones.
 #[test]
 fn exchanges_that_were_broken_off_leave_nothing_behind() {
     let house = House::new();

@@ -1,5 +1,5 @@
-//! Reset policy `quorum`, and officers who want to be a quorum alone, with the token's own functions and with a program
-//! of their own. Also policy `keeps`, and a deleted officer who kept what they had.
+//! Tests that a single officer cannot form a quorum (policy `quorum`), through the API or offline, and that a deleted
+//! officer's retained secrets decrypt nothing new (policy `keeps`).
 
 use super::reset::{BOB, OTHER, QUORUM, SO, THIRD, Thief, login, opened_by, with_objects};
 use super::*;
@@ -14,7 +14,8 @@ pub fn officer(token: &Token, name: &str) -> Arc<Login> {
     login(token, Role::Officer, name)
 }
 
-/// `by` makes an officer, who then chooses a password. (It is the same one, so the attacker knows it, too.)
+/// Has `by` create an officer, who then replaces the temporary password with the same text, so the attacker still knows
+/// it.
 fn made(token: &Token, by: &Arc<Login>, name: &str) -> Arc<Login> {
     let password = format!("pw-{name}");
     token.create_user(access(by), name, Role::Officer, password.as_bytes()).unwrap();
@@ -32,7 +33,7 @@ pub fn part(token: &Token, name: &str) -> Option<Part> {
     token.user(name).unwrap().unwrap().part
 }
 
-/// When alice chooses her next password, the present shareholders get shares.
+/// Changes alice's password, which distributes shares to the current shareholders.
 fn alice_changes(token: &Token) {
     let alice = login(token, Role::User, "alice");
     token.set_pin(access(&alice), b"pw-alice", b"pw-alice").unwrap();
@@ -43,7 +44,8 @@ fn one_officer_alone_makes_no_quorum() {
     let house = with_objects(QUORUM, &["other", "third"]);
     let token = house.process();
     let so = officer(&token, "so");
-    // The officer `so` makes two more, who choose passwords: they manage users, and wait for shares.
+    // The officer `so` creates two more, who choose passwords. They can manage users, but await approval as
+    // shareholders.
     let made: Vec<_> = ["eve", "mallory"].map(|name| made(&token, &so, name)).into();
     for name in ["eve", "mallory"] {
         assert_eq!(part(&token, name), Some(Part::Waits));
@@ -52,7 +54,7 @@ fn one_officer_alone_makes_no_quorum() {
             assert_eq!(token.approve_reset(access(by), name).err(), REFUSED, "{name} by {}", by.name);
         }
     }
-    // They ask for themselves and for each other. That still makes only one approval by a shareholder.
+    // They request and approve for themselves and each other, which still yields only one approval by a shareholder.
     token.request_reset(access(&made[0]), "eve").unwrap();
     token.approve_reset(access(&so), "eve").unwrap();
     assert_eq!(token.approve_reset(access(&so), "eve").err(), REFUSED);
@@ -61,7 +63,8 @@ fn one_officer_alone_makes_no_quorum() {
     alice_changes(&token);
     let his = [SO, (Role::Officer, "eve"), (Role::Officer, "mallory"), BOB];
     assert_eq!(opened_by(&house, &his), (0, 2));
-    // `so` sets a shareholder's password: that officer then holds no shares, and the last two cannot be changed.
+    // `so` resets a shareholder's password, which removes that officer's shares. The last two shareholders cannot be
+    // reset or deleted.
     token.reset_password(access(&so), "third", b"pw-third").unwrap();
     own_password(&token, "third");
     assert_eq!(part(&token, "third"), Some(Part::Waits));
@@ -70,7 +73,7 @@ fn one_officer_alone_makes_no_quorum() {
     token.delete_user(access(&so), "eve", true).unwrap();
     alice_changes(&token);
     assert_eq!(opened_by(&house, &[SO, THIRD, (Role::Officer, "mallory")]), (0, 2));
-    // The regular way fails, too: nobody else approves the reset.
+    // The regular reset procedure fails too, because no other shareholder approves it.
     token.request_reset(access(&so), "alice").unwrap();
     assert_eq!(token.approve_reset(access(&made[1]), "alice").err(), REFUSED, "no share");
     assert_eq!(token.reset_password(access(&so), "alice", b"pw-alice").err(), REFUSED);
@@ -122,7 +125,7 @@ fn approvals_end_with_those_who_gave_them() {
         assert_eq!(token.reset_password(access(&so), "alice", b"pw-new").err(), REFUSED);
         assert_eq!(token.pending_resets(access(&so)).unwrap()[0].approved, ["so"]);
     }
-    // A request for an officer whose password is reset meanwhile is void as well.
+    // Resetting an officer's password also cancels a pending request to make them a shareholder.
     token.request_reset(access(&so), "eve").unwrap();
     token.reset_password(access(&so), "eve", b"pw-eve").unwrap();
     own_password(&token, "eve");
@@ -168,7 +171,7 @@ fn a_deleted_officer_keeps_nothing_that_opens_anything() {
         assert!(!opens(&user(name)), "{name}");
         assert!(third.keys.take_reset_key(&user(name).reset_key).is_err());
     }
-    // The remaining officers reset passwords as before, and logins go on.
+    // The remaining officers can still reset passwords, and existing logins stay valid.
     let other = officer(&house.process(), "other");
     token.create_user(access(&so), "late", Role::User, b"pw-late").unwrap();
     token.create_user(access(&other), "new", Role::Officer, b"pw-new").unwrap();
@@ -181,7 +184,7 @@ fn a_deleted_officer_keeps_nothing_that_opens_anything() {
     assert!(token.verify(&mut |_, _| {}).unwrap().faults.is_empty());
 }
 
-/// The officer has a program of their own, and everything that it could read and keep before the deletion.
+/// The officer attacks offline, with every secret that they could copy before being deleted.
 #[test]
 fn a_deleted_officer_opens_nothing_that_comes_after_him() {
     let house = with_objects(ResetPolicy::Keeps, &["other", "third"]);
@@ -197,8 +200,7 @@ fn a_deleted_officer_opens_nothing_that_comes_after_him() {
     insert(&token, access(&late), key("late's", true)).unwrap();
     thief.look();
     assert_eq!(thief.opens(), (2, 3), "what he could open before");
-    // The users whose keys the former officer has get new ones. The former officer cannot get these by way of a reset
-    // either.
+    // The users whose keys the former officer copied get new ones, and a later reset does not expose these either.
     for name in ["alice", "user"] {
         let password = format!("pw-{name}");
         token.set_pin(access(&login(&token, Role::User, name)), password.as_bytes(), b"her-own").unwrap();

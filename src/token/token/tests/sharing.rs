@@ -1,4 +1,4 @@
-//! Ownership and sharing: who can open what, and from when on.
+//! Tests of object ownership, sharing and transfer: which users can access an object, and when.
 
 use super::*;
 use crate::store::{BodyKey, Kind};
@@ -48,7 +48,7 @@ fn a_sharer_finds_and_uses_and_does_nothing_else() {
     assert_eq!(there.transfer(access(&bob), found[0], "bob").err(), refused);
     let export = there.may(access(&bob), policy::Operation::Export, found[0]);
     assert_eq!(export.err(), Some(Error::KeyNotWrappable));
-    // Only the owner may read what the key itself would reveal, and a search confirms no guess.
+    // Only the owner may read an extractable key's value, and a grantee cannot confirm a guess by searching for it.
     let secret = Some(Error::AttributeSensitive);
     assert_eq!(read(&there, access(&bob), found[0], CKA_VALUE).err(), secret);
     let guess = vec![(CKA_VALUE, Value::Secret([7; 32][..].into()))];
@@ -60,7 +60,7 @@ fn a_sharer_finds_and_uses_and_does_nothing_else() {
     let from_alice = vec![(CKA_STRONGROOM_OWNER, Value::Bytes(b"alice".to_vec()))];
     assert!(there.find(access(&bob), &from_alice).unwrap().contains(&found[0]));
     assert!(!there.find(access(&bob), &from_alice).unwrap().is_empty());
-    // The sharer sees what the owner changes, and still finds the key.
+    // The grantee sees the owner's changes, and still finds the key.
     here.modify(access(&alice), hers, named("renamed")).unwrap();
     assert_eq!(there.find(access(&bob), &named("renamed")).unwrap(), found);
     assert!(there.find(access(&bob), &named("hers")).unwrap().is_empty());
@@ -136,7 +136,7 @@ fn a_transferred_key_is_the_new_owners() {
     token.modify(access(&bob), handle, named("his")).unwrap();
     token.share(access(&bob), handle, &["alice"]).unwrap();
     assert_eq!(token.modify(access(&alice), handle, named("hers")).err(), Some(Error::ActionProhibited));
-    // It is given on, to a user with whom it was shared.
+    // Transfer it again, to one of its grantees.
     token.transfer(access(&bob), handle, "user").unwrap();
     assert!(token.find(access(&bob), &named("his")).unwrap().is_empty());
     assert_eq!(read(&token, access(&user), handle, CKA_STRONGROOM_SHARED_WITH).unwrap(), "alice");
@@ -167,7 +167,7 @@ fn what_cannot_be_shared_is_not() {
     token.modify(access(&alice), hers, both).unwrap();
     let bob = person(&token, "bob");
     assert_eq!(token.find(access(&bob), &named("new")).unwrap(), [hers], "both changes in one");
-    // Everybody sees a public object, and only its maker changes it.
+    // A public object is visible to everyone, but only its owner can change it.
     let open = insert(&token, access(&alice), key("open", false)).unwrap();
     assert_eq!(token.share(access(&alice), open, &["bob"]).err(), Some(Error::ActionProhibited));
     assert_eq!(token.destroy(access(&bob), open).err(), Some(Error::ActionProhibited));

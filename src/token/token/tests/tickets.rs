@@ -1,4 +1,4 @@
-//! Logins that go with a program from host to host.
+//! Tests of login tickets, which let a remote client restore its login on any host.
 
 use super::reset::login;
 use super::*;
