@@ -1,4 +1,5 @@
-//! A session on a token of this process: for the command where the token's file is, and for a client at a service.
+//! The administration API on a token in this process. Used by the CLI when it has the token file, and by the service on
+//! behalf of a client.
 
 mod calls;
 
@@ -23,9 +24,9 @@ use strongroom_model::token::{Hosts, Rules, User};
 pub struct LocalSession {
     library: &'static Library,
     slot: u64,
-    /// Opened when it is first needed: a token without a file has an `info`, but no session.
+    /// Opened lazily, because an uninitialised token supports `info` but not sessions.
     session: OnceCell<u64>,
-    /// How many objects one part of a list may have.
+    /// Maximum number of objects in one page of a listing.
     page: usize,
 }
 
@@ -51,7 +52,7 @@ impl LocalSession {
         self.library.logged_in(self.slot)
     }
 
-    /// Does something as the user who is logged in.
+    /// Runs `f` with the access rights of the logged-in user.
     fn run<T>(&self, work: impl FnOnce(&Token, Access<'_>) -> Result<T>) -> Result<T> {
         let (session, login) = (self.session()?, self.current_login()?);
         work(self.token()?, Access { login: login.as_ref(), write: true, session })
@@ -59,7 +60,7 @@ impl LocalSession {
 
     fn confirm(&self, password: &[u8]) -> Result<()> {
         let login = self.current_login()?.ok_or(Error::UserNotLoggedIn)?;
-        // With the name in front, a colon in a password belongs to the password.
+        // Prefix the user name, so that a colon in the password is not taken for the separator.
         let pin = Secret::from([login.name.as_bytes(), b":", password].concat());
         self.library.login(self.session()?, CKU_CONTEXT_SPECIFIC, None, &pin)
     }
@@ -77,7 +78,7 @@ impl LocalSession {
         Ok(token.user(name)?.map(|user| User { name: user.name, role: user.role }))
     }
 
-    /// The users as whom this client may log in, by name.
+    /// Returns the users that this client may log in as, sorted by name.
     fn admitted(&self) -> Result<Vec<User>> {
         let token = self.token()?;
         let users = token.users()?.into_iter().filter(|user| token.admits(&user.name));
@@ -97,10 +98,10 @@ impl LocalSession {
         Ok(if second.is_none() { first.or(default) } else { default.or(first) })
     }
 
-    /// Makes objects, unless one of `absent` is there already. Another import waits meanwhile, so that two imports of
-    /// one file make one key.
+    /// Calls `create` unless an object matches one of the `absent` templates. Holds the import lock, so that two
+    /// concurrent imports of one file create only one key.
     fn unless_there<T>(&self, absent: &[Template], make: impl FnOnce() -> Result<T>) -> Result<Option<T>> {
-        // Without a login nothing is made, and nobody has to wait.
+        // Without a login nothing can be created, so the lock is not needed.
         let waits = !absent.is_empty() && self.current_login()?.is_some();
         let _alone = if waits { Some(alone(self.token()?)?) } else { None };
         for template in absent {
@@ -111,7 +112,7 @@ impl LocalSession {
         make().map(Some)
     }
 
-    /// The result of a call that is first asked for its length.
+    /// Calls `f` twice, first as a length query and then with a buffer, and returns the output.
     fn filled(&self, work: impl Fn(&mut Output<'_>) -> Result<()>) -> Result<Vec<u8>> {
         let mut length = Output { buffer: None, length: 0 };
         work(&mut length)?;
@@ -126,7 +127,7 @@ impl LocalSession {
 
     fn update(&self, purpose: Purpose, part: &[u8]) -> Result<Vec<u8>> {
         let session = self.session()?;
-        // These give no result before the end, so there is no length to ask for.
+        // These produce no output until the final call, so skip the length query.
         if matches!(purpose, Purpose::Digest | Purpose::Sign) {
             let mut nothing = Output { buffer: None, length: 0 };
             return self.library.update(session, purpose, part, &mut nothing).map(|()| Vec::new());
@@ -151,7 +152,7 @@ impl LocalSession {
     }
 }
 
-/// This host, and the others that have the token.
+/// Describes this host and the other hosts that have the token.
 pub fn hosts_of(token: &Token) -> Result<Hosts> {
     let own = token.appliance()?.ok_or(Error::TokenNotRecognized)?;
     let (this, others): (Vec<_>, _) = token.members()?.into_iter().partition(|member| member.id == own.id);
@@ -162,13 +163,12 @@ pub fn hosts_of(token: &Token) -> Result<Hosts> {
     })
 }
 
-/// Locks out other imports on this host. Dropping the file releases the lock, and so does the kernel when the process
-/// dies.
+/// Takes this host's import lock. It is released when the file is dropped or the process exits.
 fn alone(token: &Token) -> Result<File> {
     let path = token.path().with_extension("import-lock");
     // Every user who may write the token's file may import into it.
     let mode = std::fs::metadata(token.path()).map_or(0o600, |file| file.mode() & 0o666);
-    // Fails if there is one, which is opened then.
+    // Fails if the file exists, in which case it is simply opened.
     let _ = make_file(&path, mode, Some(token.path()));
     let file = OpenOptions::new().write(true).open(&path);
     file.or_else(|_| File::open(&path)).and_then(|file| file.lock().map(|()| file)).map_err(|error| {

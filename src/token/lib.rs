@@ -1,12 +1,13 @@
-//! A token in this process: its storage, users, keys, backups and sessions. Each module uses only those after it:
+//! The in-process token: storage, users, keys, backups and sessions. The modules are layered, and each uses only those
+//! listed after it:
 //!
-//! * [`admin`]: carries out the typed administration calls.
-//! * [`session`]: the initialised library: slots, sessions, login state and the life cycle of operations.
-//! * `token`, whose items are exported here: what the token holds, and who may do what.
-//! * [`store`]: encrypted records in SQLite. It knows bytes, IDs and versions, but not PKCS#11.
-//! * [`audit`]: audit events and their hash chain, as data.
+//! * [`admin`]: executes the typed administration calls.
+//! * [`session`]: the initialised library, with slots, sessions, login state and the life cycle of operations.
+//! * `token`, whose items are re-exported here: the token's objects, accounts and access policy.
+//! * [`store`]: encrypted records in SQLite, independent of PKCS#11.
+//! * [`audit`]: the data model of audit events and their hash chain.
 //!
-//! This crate knows nothing of etcd. `strongroom-replication` plugs in through [`cluster::sync`].
+//! This crate does not depend on etcd. `strongroom-replication` plugs in through [`cluster::sync`].
 
 pub mod admin;
 pub mod audit;

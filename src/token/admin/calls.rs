@@ -1,4 +1,5 @@
-//! The typed calls, carried out on a token in this process. `strongroom_client::admin` documents each.
+//! Implements the typed administration calls on a token in this process. They are documented in
+//! `strongroom_client::admin`.
 
 use super::{LocalSession, hosts_of};
 use crate::session::{KeyToWrap, NewKey};

@@ -1,25 +1,23 @@
-//! Saves running operations as bytes and restores them: C_GetOperationState and C_SetOperationState (PKCS#11 3.2
-//! §5.6). Operations that implement [`Resumable`] can be saved: digests, HMAC, CMAC, and signatures by mechanisms
-//! that hash first. All others are `StateUnsaveable`:
+//! C_GetOperationState and C_SetOperationState (PKCS#11 3.2 §5.6). Operations that implement [`Resumable`] can be
+//! saved: digests, HMAC, CMAC, and hash-then-sign mechanisms. All others return `StateUnsaveable`:
 //!
-//! | operation | why |
+//! | operation | reason |
 //! |---|---|
-//! | ECDSA, EdDSA and RSA without a hash, GMAC | they take their data as a whole, so the state would be all of the data |
-//! | BLAKE2b, pure ML-DSA and its prehashes with SHAKE | the libraries do not give these states out |
-//! | ciphers | a state that is restored twice encrypts two messages with one key stream |
-//! | CMAC of triple DES, signatures with recovery, messages | not implemented |
-//! | a signature beside a verification | C_SetOperationState takes one key for both |
-//! | everything under a key with CKA_ALWAYS_AUTHENTICATE | one password is for one use. OpenSSL's provider then goes on with the original |
+//! | ECDSA, EdDSA and RSA without a hash, GMAC | they buffer their input, so the state would contain all of it |
+//! | BLAKE2b, pure ML-DSA and its prehashes with SHAKE | the libraries do not expose their state |
+//! | ciphers | restoring a state twice would reuse the key stream |
+//! | triple-DES CMAC, signatures with recovery, message-based functions | not implemented |
+//! | simultaneous signing and verification | C_SetOperationState takes only one key for both |
+//! | any key with CKA_ALWAYS_AUTHENTICATE | one login allows one use; OpenSSL's provider then continues with the original |
 //!
-//! A state is encrypted and authenticated under a random key of this process: the state of a MAC reveals something
-//! about its key, and nobody may alter or invent a state. It is bound to its slot and to the time between
-//! C_Initialize and C_Finalize. So it can be restored only on the same slot, in the same process or the children it
-//! forks, until C_Finalize. It contains no key: the caller names the key again, and the session's login must still
-//! have access to it.
+//! A saved state is encrypted and authenticated under a random per-process key, because a MAC's state leaks information
+//! about its key, and states must not be forgeable. It is bound to its slot and to the period between C_Initialize and
+//! C_Finalize. It can therefore be restored only on the same slot, in the same process or its forked children, until
+//! C_Finalize. It contains no key: the caller passes the key again, and the session's login must still have access to
+//! it.
 //!
-//! For each operation, the state contains its purpose, whether parts were processed, whether it records its signature,
-//! the mechanism and the key's handle.
-//! The parameter and what the mechanism saved follow, each after its length.
+//! For each operation, the state holds the purpose, the multi-part flag, whether the signature is audited, the
+//! mechanism and the key handle, followed by the length-prefixed parameter and mechanism state.
 
 use super::Purpose;
 use super::key_check::key_use;
@@ -37,13 +35,13 @@ use strongroom_model::mechanism::find;
 use strongroom_model::token::Handle;
 use zeroize::Zeroizing;
 
-/// The longest saved state, in bytes.
+/// The maximum length of a saved state, in bytes.
 pub const LONGEST_STATE: u64 = 4096;
 
 const NONCE: usize = 12;
 const TAG: usize = 16;
 
-/// The purposes that can be saved, each with its byte in a state.
+/// The purposes that can be saved, with their codes in a saved state.
 const PURPOSES: [(u8, Purpose); 3] = [(1, Purpose::Digest), (2, Purpose::Sign), (3, Purpose::Verify)];
 
 /// One operation of a saved state.
@@ -59,8 +57,8 @@ struct Saved<'a> {
 }
 
 impl Library {
-    /// C_GetOperationState. `OperationNotInitialized` if nothing is running, `StateUnsaveable` if a running
-    /// operation cannot be saved. The operations continue.
+    /// C_GetOperationState. The operations stay active. Returns `OperationNotInitialized` if none is active, or
+    /// `StateUnsaveable` if one cannot be saved.
     pub fn save_state(&self, session: u64, output: &mut Output<'_>) -> Result<()> {
         let session = self.session(session)?;
         let body = write(&mut session.state()?.operations)?;
@@ -72,8 +70,8 @@ impl Library {
         Ok(())
     }
 
-    /// C_SetOperationState: the saved operations replace all that run in the session. `bytes` is a copy that the
-    /// caller cannot change during the call. An error changes nothing: `SavedStateInvalid`, `KeyNeeded`,
+    /// C_SetOperationState: replaces all of the session's operations with the saved ones. `bytes` is a copy that the
+    /// caller cannot modify during the call. On error nothing changes. Errors are `SavedStateInvalid`, `KeyNeeded`,
     /// `KeyNotNeeded`, `KeyChanged`, or the reason why the key may not be used now.
     pub fn restore_state(
         &self,
@@ -87,7 +85,7 @@ impl Library {
         let saved = parse(&body).ok_or(Error::SavedStateInvalid)?;
         let key = saved.iter().map(|saved| saved.key).find(|key| *key != NO_KEY);
         match (key, authentication_key) {
-            // Some programs pass the one key in both places.
+            // Some applications pass the same key for both arguments.
             _ if encryption_key != NO_KEY && encryption_key != authentication_key => {
                 return Err(Error::KeyNotNeeded);
             }
@@ -97,7 +95,7 @@ impl Library {
             (Some(key), given) if key != given => return Err(Error::KeyChanged),
             (Some(_), _) => {}
         }
-        // Held until everything is restored, so that no logout comes in between.
+        // Hold the lock until everything is restored, to exclude a concurrent logout.
         let login = session.slot.login.read();
         let token = &session.slot.token;
         let mut operations = Vec::new();
@@ -111,7 +109,7 @@ impl Library {
                 Operation::digest(origin, params)?
             } else {
                 let key = session.key_for_use(&login, saved.key, &wanted).map_err(|error| match error {
-                    // The handle named a key when the state was saved.
+                    // The handle was valid when the state was saved.
                     Error::KeyHandleInvalid => Error::KeyChanged,
                     other => other,
                 })?;
@@ -139,7 +137,8 @@ impl Library {
         Ok(body)
     }
 
-    /// What a state is bound to: the time between C_Initialize and C_Finalize, and the slot.
+    /// Returns the associated data that binds a saved state to its slot and to this period between C_Initialize and
+    /// C_Finalize.
     fn place(&self, session: &Session) -> [u8; 24] {
         let [initialized, finalized] = self.era();
         let mut place = [0; 24];
@@ -150,13 +149,13 @@ impl Library {
     }
 }
 
-/// The random key that encrypts the states of this process.
+/// Returns the random per-process key that encrypts saved states.
 fn key() -> Result<&'static GcmKey> {
     static KEY: OnceCell<GcmKey> = OnceCell::new();
     KEY.get_or_try_init(|| GcmKey::new(&Secret::random(32)?))
 }
 
-/// A state before it is encrypted.
+/// Serialises the active operations, before encryption.
 fn write(operations: &mut Operations) -> Result<Zeroizing<Vec<u8>>> {
     if operations.all().next().is_none() {
         return Err(Error::OperationNotInitialized);
@@ -186,7 +185,7 @@ fn write(operations: &mut Operations) -> Result<Zeroizing<Vec<u8>>> {
     Ok(body)
 }
 
-/// Reads what [`write`] wrote.
+/// Parses the output of [`serialize`].
 fn parse(body: &[u8]) -> Option<Vec<Saved<'_>>> {
     fn number(rest: &mut &[u8]) -> Option<u64> {
         let (number, after) = rest.split_first_chunk()?;

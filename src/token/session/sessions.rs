@@ -1,4 +1,4 @@
-//! Sessions: opened, closed, counted and described.
+//! Session management functions: opening, closing and querying sessions.
 
 use super::library::Library;
 use super::state::{Session, State};
@@ -13,7 +13,7 @@ use strongroom_model::token::Role;
 #[derive(Clone, Copy, Debug)]
 pub struct SessionInfo {
     pub slot: u64,
-    /// A CKS_ number.
+    /// A CKS_ constant.
     pub state: u64,
     /// CKF_SERIAL_SESSION and CKF_RW_SESSION.
     pub flags: u64,
@@ -29,7 +29,7 @@ impl Library {
         self.state(handle)?.session()
     }
 
-    /// Whether there is such a session; waits for no lock.
+    /// Returns whether this session exists. Takes no lock.
     pub fn has_session(&self, handle: u64) -> bool {
         self.sessions.is_open(handle)
     }
@@ -37,7 +37,7 @@ impl Library {
     pub fn open_session(&'static self, slot: u64, read_write: bool) -> Result<u64> {
         let slot = self.slot(slot)?;
         slot.token.ready()?;
-        // Held until the session is counted, so that no officer logs in between.
+        // Hold the lock until the session is counted, to exclude a concurrent officer login.
         let login = slot.login.read();
         if !read_write && login.as_ref().is_some_and(|login| login.role == Role::Officer) {
             return Err(Error::SessionReadWriteSoExists);
@@ -53,8 +53,8 @@ impl Library {
         Ok(handle)
     }
 
-    /// From now on, changes of token objects through this session are done when this host has stored them, even in
-    /// a cluster.
+    /// Makes this session's changes to token objects complete as soon as they are stored locally, without waiting for
+    /// replication.
     pub fn change_locally(&self, session: u64) -> Result<()> {
         self.session(session)?.slot.token.change_locally(session);
         Ok(())
@@ -71,8 +71,8 @@ impl Library {
             counts.all == 0
         };
         if last {
-            // Another thread may have opened a session meanwhile. It keeps the login and the operations that depend
-            // on it.
+            // Another thread may have opened a session meanwhile. In that case the login, and the operations that
+            // depend on it, are kept.
             slot.log_out_if(|_, counts| counts.all == 0);
         }
         Ok(())
@@ -87,9 +87,8 @@ impl Library {
         Ok(())
     }
 
-    /// What C_GetSessionValidationFlags returns: 0, because nobody validated Strongroom. The exception is the
-    /// `fips` build, after an approved service in an approved module: it returns the flag of the object that names
-    /// this module.
+    /// C_GetSessionValidationFlags. Returns 0, because Strongroom has no validation. The exception is the `fips` build
+    /// after an approved service in an approved module, where it returns the flag of that module's validation object.
     pub fn validation_flags(&self, session: u64, kind: u64) -> Result<u64> {
         let approved = self.state(session)?.approved;
         let last = kind == CKS_LAST_VALIDATION_OK;

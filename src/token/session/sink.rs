@@ -1,7 +1,7 @@
-//! Where the lines of the log and of the trace go: standard error, or a file that several processes append to. Each
-//! line is one write.
+//! The destination of log and trace lines: standard error, or a file that several processes append to. Each line is a
+//! single write.
 //!
-//! There is no lock here, and standard error's own is not taken: a forked child could find it locked for ever.
+//! No lock is taken, not even Rust's lock on standard error, because a forked child could inherit it locked.
 
 use crate::store::make_file;
 use std::fs::{File, Metadata, OpenOptions};
@@ -12,8 +12,8 @@ use strongroom_base::path::folder_of;
 
 pub enum Sink {
     StandardError,
-    /// `is` identifies the file (device and inode) as it was when opened. A program that becomes a daemon may close
-    /// every descriptor it finds, and the number may then belong to a file of its own.
+    /// `file_id` is the device and inode at the time of opening. A daemonising application may close all descriptors
+    /// and reuse the number for another file.
     File {
         path: PathBuf,
         mode: u32,
@@ -27,7 +27,7 @@ fn identity(found: &Metadata) -> (u64, u64) {
 }
 
 fn open(path: &Path, mode: u32) -> Result<File> {
-    // Fails if there is one, which is opened then.
+    // Fails if the file exists, in which case it is simply opened.
     let _ = make_file(path, mode, Some(folder_of(path)));
     OpenOptions::new().append(true).create(true).mode(mode).open(path)
 }
@@ -45,7 +45,7 @@ impl Sink {
         Ok(Sink::File { path, mode, file, is })
     }
 
-    /// Whether both write to the same place.
+    /// Returns whether both sinks write to the same destination.
     pub fn is(&self, other: &Sink) -> bool {
         match (self, other) {
             (Sink::StandardError, Sink::StandardError) => true,
@@ -62,12 +62,13 @@ impl Sink {
             Sink::StandardError => to_standard_error(line.as_bytes()),
             Sink::File { path, mode, file, is } => {
                 let is_same = |now: Result<Metadata>| now.is_ok_and(|now| identity(&now) == *is);
-                // Whoever rotates logs renames the file, and the path leads to the next one. In a chroot it leads nowhere.
+                // Log rotation renames the file, so reopen it by path. In a chroot the path may not resolve.
                 let anew = || open(path, *mode).and_then(|mut file| file.write_all(line.as_bytes()));
                 if !is_same(file.metadata()) {
                     anew()
                 } else if is_same(std::fs::metadata(path)) || anew().is_err() {
-                    // A full disk: the host's descriptors are as they were, so standard error is still that.
+                    // If the disk is full, fall back to standard error. The application has evidently not closed its
+                    // descriptors, so that is safe.
                     (&*file).write_all(line.as_bytes()).or_else(|_| to_standard_error(line.as_bytes()))
                 } else {
                     Ok(())
@@ -89,7 +90,7 @@ fn to_standard_error(mut bytes: &[u8]) -> Result<()> {
 mod tests {
     use super::*;
 
-    /// A rotation of logs renames the file. Programs that run on must not write into the old one.
+    /// Log rotation renames the file. Running programs must not keep writing to the old one.
     #[test]
     fn a_renamed_file_is_begun_anew() {
         let folder = tempfile::tempdir().unwrap();
@@ -101,7 +102,7 @@ mod tests {
         sink.write("third\n");
         assert_eq!(std::fs::read_to_string(&old).unwrap(), "first\n");
         assert_eq!(std::fs::read_to_string(&path).unwrap(), "second\nthird\n");
-        // Nobody can write below the path any more: the lines go where they can.
+        // The path is no longer writable, so the line goes to the open descriptor.
         std::fs::remove_dir_all(folder.path()).unwrap();
         sink.write("fourth\n");
     }

@@ -1,4 +1,4 @@
-//! A slot: its token, its login, and how many sessions it has.
+//! A PKCS#11 slot: its token, its login state and its session counts.
 
 use crate::token::cluster::sync::cluster_sync;
 use crate::token::{Login, Token};
@@ -13,7 +13,7 @@ pub(super) struct Slot {
     pub token: Token,
     pub login: RwLock<Option<Arc<Login>>>,
     pub counts: RwLock<SessionCounts>,
-    /// Its first session starts the thread that synchronises the token.
+    /// Whether the slot's first session still has to start the token's replication thread.
     pub waits_for_thread: AtomicBool,
 }
 
@@ -37,7 +37,8 @@ impl Slot {
         }
     }
 
-    /// The login, unless it has ended. Checks the file for that, because the program may have been idle during a lock.
+    /// Returns the login unless it has ended. Checks the token file, because the user may have been locked out while
+    /// the application was idle.
     pub fn valid_login(&self) -> Option<Arc<Login>> {
         let login = self.login.read().clone()?;
         if !self.token.is_fresh() {
@@ -47,13 +48,13 @@ impl Slot {
         if login.ended() { None } else { Some(login) }
     }
 
-    /// Ends the login and wipes what it opened.
+    /// Ends the login and wipes the secrets that it unlocked.
     pub fn log_out(&self) {
         self.log_out_if(|_, _| true);
     }
 
-    /// `ends` decides whether the login ends, from the login (if there is one) and the counts of open sessions.
-    /// Returns its decision.
+    /// Logs out if the predicate holds for the current login, if any, and the session counts. Returns the predicate's
+    /// result.
     pub fn log_out_if(&self, ends: impl FnOnce(Option<&Login>, &SessionCounts) -> bool) -> bool {
         let mut login = self.login.write();
         let ends = ends(login.as_deref(), &self.counts.read());
@@ -63,7 +64,8 @@ impl Slot {
         ends
     }
 
-    /// Ends the login and wipes what an application had. The token stays open for others.
+    /// Ends the login and wipes the application's state, so that the slot can be reused. The token stays open for other
+    /// applications.
     pub fn change_hands(&self) {
         self.log_out();
         *self.counts.write() = SessionCounts::default();

@@ -19,19 +19,19 @@ pub(super) struct Session {
     pub handle: u64,
     pub slot: &'static Slot,
     pub write: bool,
-    /// Where the session's state is.
+    /// The table that holds the session's state.
     pub table: &'static Table<State>,
 }
 
-/// The state of a session: its running operations and its search.
+/// The mutable state of a session: its active operations and its object search.
 #[derive(Default)]
 pub(super) struct State {
     /// The session that this state belongs to; `None` while the cell is free.
     pub session: Option<Session>,
     pub operations: Operations,
-    /// Handles found and not yet fetched, the next one last.
+    /// Search results not yet returned, in reverse order.
     pub search: Option<Vec<Handle>>,
-    /// The last operation was an approved service (FIPS 140-3). Kept up to date only where [`Session::is_judged`].
+    /// Whether the last operation was a FIPS 140-3 approved service. Maintained only if [`Session::tracks_approval`].
     pub approved: bool,
 }
 
@@ -40,8 +40,8 @@ impl State {
         self.session.ok_or(Error::SessionHandleInvalid)
     }
 
-    /// Checks that a call's mechanism is on, and records whether the call is an approved service. A slot with
-    /// `approved_only` refuses all others.
+    /// Checks that a call's mechanism is enabled, and records whether the call is an approved service. A slot with
+    /// `approved_only` rejects unapproved services.
     pub fn judge(&mut self, service: &Service<'_>) -> Result<()> {
         let session = self.session()?;
         let allowed = session.slot.token.allowed();
@@ -61,13 +61,14 @@ impl Session {
         self.table.lock(self.handle)
     }
 
-    /// Whether the session is still open; waits for no lock.
+    /// Returns whether the session is still open. Takes no lock.
     pub fn is_open(&self) -> bool {
         self.table.is_open(self.handle)
     }
 
-    /// Stores what a call made that began with the login `began`. `UserNotLoggedIn` if that login ended meanwhile:
-    /// private objects would outlive the logout. `SessionHandleInvalid` if the session was closed meanwhile.
+    /// Stores the objects created by a call that started under `initial_login`. Returns `UserNotLoggedIn` if that login
+    /// has since ended, because private objects would outlive the logout, or `SessionHandleInvalid` if the session was
+    /// closed.
     pub fn store<T: AsRef<[Object]>, U>(
         &self,
         began: &Option<Arc<Login>>,
@@ -90,7 +91,7 @@ impl Session {
         Ok(stored)
     }
 
-    /// Stores new objects, all or none, as [`Token::insert_all`] does. Errors also from [`Session::store`].
+    /// Atomically stores new objects, as [`Token::insert_all`] does. Also fails as [`Session::store`] does.
     pub fn insert(
         &self,
         began: &Option<Arc<Login>>,
@@ -121,13 +122,13 @@ impl Session {
         self.store(began, [object], |access, [object]| self.slot.token.insert_in_memory(access, object))
     }
 
-    /// Whether calls of this session are checked for approval (FIPS 140-3). Only where the answer is needed,
-    /// because the check costs time in every operation.
+    /// Returns whether this session's calls are checked for FIPS 140-3 approval. The check is skipped where its result
+    /// is not needed, because it slows every operation.
     pub fn is_judged(&self) -> bool {
         strongroom_crypto::IS_FIPS_BUILD || self.slot.token.allowed().is_approved_only()
     }
 
-    /// [`State::judge`] for this session.
+    /// [`SessionState::check_approval`] for this session.
     pub fn judge(&self, service: &Service<'_>) -> Result<()> {
         if self.is_judged() {
             return self.state()?.judge(service);
@@ -163,7 +164,7 @@ impl Session {
         found
     }
 
-    /// This session's access with the slot's login.
+    /// Returns this session's access rights under the given login.
     pub fn access<'a>(&self, login: &'a Option<Arc<Login>>) -> Access<'a> {
         Access { login: login.as_ref(), write: self.write, session: self.handle }
     }

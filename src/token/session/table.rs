@@ -1,8 +1,8 @@
-//! The table of sessions. Its cells are reused, and never freed or moved. So a call finds its session without a
-//! lock, and a late call on another thread finds a closed session, not freed memory.
+//! The session table. Its cells are reused, but never freed or moved. A call therefore finds its session without a
+//! lock, and a late call on another thread finds a closed session rather than freed memory.
 //!
-//! A handle combines the cell's place with the number of sessions that used the cell before. So no handle repeats
-//! in the life of the process.
+//! A handle combines the cell's index with the number of sessions that used the cell before, so no handle repeats
+//! during the life of the process.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -10,34 +10,35 @@ use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::{ForkGuard, Mutex, MutexGuard, Rank, RwLock};
 use strongroom_crypto::guarded::heap;
 
-/// The low bits of a handle are the cell's place, counted from 1.
+/// The low bits of a handle hold the cell's index plus one.
 const PLACE_BITS: u32 = 24;
-/// So many sessions need little memory. Few programs have more, and a service has a table for each program.
+/// Size of the small first allocation. Few applications open more sessions, and a service has one table per
+/// application.
 const FEW: u64 = 8;
-/// Further cells are allocated a row at a time, so that no call has to allocate very many.
+/// Further cells are allocated one row at a time, to bound the allocation in any one call.
 const ROW: u64 = 512;
 const ROWS: usize = 2048;
 const _: () = assert!(ROW * (ROWS as u64) < 1 << PLACE_BITS, "each place fits into a handle");
-/// Rows are never freed. A new one is made only if this many bytes remain for everything else.
+/// Rows are never freed, so a new one is allocated only if this much memory remains available.
 const LEFT: usize = 32 << 20;
 
 pub(super) struct Cell<T> {
     /// The session's handle; 0 while there is none.
     handle: AtomicU64,
-    /// The slot's number, by which sessions are selected without waiting for their locks.
+    /// The slot id, so that sessions can be filtered without taking their locks.
     slot: AtomicU64,
     /// Whether it is a read-write session.
     write: AtomicBool,
-    /// How many forks came before the session was opened.
+    /// The table's fork count when the session was opened.
     forks: AtomicU64,
     /// How many sessions used this cell before. Changes under the state's lock.
     uses: AtomicU64,
-    /// While there is no session: the place of the next free cell, counted from 1; 0 in the last one.
+    /// For a free cell: the index of the next free cell plus one, or 0 at the end of the list.
     next: AtomicU64,
     state: Mutex<T>,
 }
 
-/// A session that ended.
+/// The slot and access mode of a session that was just closed.
 pub(super) struct Ended {
     pub slot: u64,
     pub write: bool,
@@ -45,21 +46,21 @@ pub(super) struct Ended {
 
 type Row<T> = OnceLock<Box<[Cell<T>]>>;
 
-/// `T` is the state of a session.
+/// Maps session handles to per-session state `T`.
 pub(super) struct Table<T> {
     few: Row<T>,
     /// The first cells of the first row are never used.
     rows: OnceLock<Box<[Row<T>]>>,
     free: RwLock<Free>,
-    /// How many forks led to this process.
+    /// The number of forks between the original process and this one.
     forks: AtomicU64,
 }
 
-/// The cells without a session, as a chain through the cells: closing a session must need no memory.
+/// The list of free cells. It is linked through the cells, so that closing a session never allocates.
 pub(super) struct Free {
-    /// Places from this one on were never used.
+    /// The index of the first cell that has never been used.
     used: u64,
-    /// The place of the first free cell, counted as in [`Cell::next`].
+    /// The head of the list, encoded as in [`SessionCell::next`].
     first: u64,
 }
 
@@ -76,8 +77,8 @@ impl<T: Default> Cell<T> {
         }
     }
 
-    /// Locks the cell. In a forked child, a session that another thread of the parent held during the fork stays
-    /// locked for ever: a call on it fails with `FunctionFailed` instead of hanging.
+    /// Locks the cell. In a forked child, a session that another parent thread held during the fork stays locked
+    /// forever, so this returns `FunctionFailed` instead of hanging.
     fn lock(&self, forks: u64) -> Result<MutexGuard<'_, T>> {
         if self.forks.load(Ordering::Relaxed) == forks {
             Ok(self.state.lock())
@@ -108,12 +109,12 @@ impl<T: Default> Table<T> {
         self.cell((handle & ((1 << PLACE_BITS) - 1)).checked_sub(1)?)
     }
 
-    /// Whether a session is open; waits for no lock.
+    /// Returns whether a session is open. Takes no lock.
     pub fn is_open(&self, handle: u64) -> bool {
         self.of_handle(handle).is_some_and(|cell| cell.handle.load(Ordering::Acquire) == handle)
     }
 
-    /// A session's state, locked. Waits for another call on the same session.
+    /// Locks a session's state, waiting for any other call on the same session.
     pub fn lock(&self, handle: u64) -> Result<MutexGuard<'_, T>> {
         let cell = self.of_handle(handle).ok_or(Error::SessionHandleInvalid)?;
         // The cell may hold another session by now, whose lock this call must not wait for.
@@ -129,13 +130,14 @@ impl<T: Default> Table<T> {
         }
     }
 
-    /// Opens a session and returns its handle. `state` gets the handle, too. `SessionCount` if there is no place left.
+    /// Opens a session and returns its handle, which is also passed to `state`. Returns `SessionCount` if the table is
+    /// full.
     pub fn insert(&self, slot: u64, write: bool, state: impl FnOnce(u64) -> T) -> Result<u64> {
         let (place, cell, mut held) = loop {
             let place = self.free_place()?;
             let cell = self.cell(place).ok_or(Error::GeneralError)?;
-            // In a forked child, a free cell can be locked for ever: a thread of the parent had locked it just to
-            // find its session closed. Such a cell is lost.
+            // In a forked child, even a free cell can be locked forever, if a parent thread had locked it only to find
+            // its session closed. Such a cell is leaked.
             if let Ok(held) = cell.lock(self.forks()) {
                 break (place, cell, held);
             }
@@ -186,7 +188,7 @@ impl<T: Default> Table<T> {
                 cell.next.store(free.first, Ordering::Relaxed);
                 free.first = handle & ((1 << PLACE_BITS) - 1);
             }
-            // Locked for ever by a thread of the parent, which this process does not have: the cell is lost.
+            // Locked forever by a parent thread that does not exist in this process, so the cell is leaked.
             Err(Error::FunctionFailed) => {
                 let once = cell.handle.compare_exchange(handle, 0, Ordering::AcqRel, Ordering::Relaxed);
                 once.map_err(|_| Error::SessionHandleInvalid)?;
@@ -217,7 +219,8 @@ impl<T: Default> Table<T> {
             .collect()
     }
 
-    /// How many forks led to this process. What was made when there were fewer is a parent's.
+    /// Returns the number of forks that led to this process. Anything created at a lower count was inherited from a
+    /// parent.
     pub fn forks(&self) -> u64 {
         self.forks.load(Ordering::Relaxed)
     }
@@ -257,7 +260,7 @@ mod tests {
         assert!(table.lock(0).is_err() && table.lock(u64::MAX).is_err());
     }
 
-    /// Runs `look` as in a forked child: on another thread than the locks' owner.
+    /// Simulates a forked child by running `f` on a thread that does not own the locks.
     fn in_a_child<T: Send>(table: &Table<()>, look: impl FnOnce() -> T + Send) -> T {
         table.after_fork();
         std::thread::scope(|scope| scope.spawn(look).join().unwrap())

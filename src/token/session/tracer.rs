@@ -1,7 +1,7 @@
-//! Where the call trace goes.
+//! Output of the PKCS#11 call trace.
 //!
-//! While the trace is off, it costs one relaxed load for each C call. Nothing here is ever freed: a call on another
-//! thread may be writing.
+//! When tracing is off, it costs one relaxed atomic load per C call. Nothing here is ever freed, because another thread
+//! may be writing.
 
 use super::sink::Sink;
 use std::path::Path;
@@ -19,22 +19,22 @@ pub fn on() -> bool {
     ON.load(Ordering::Relaxed)
 }
 
-/// Starts the trace that `STRONGROOM_TRACE` asks for. Functions that may come before C_Initialize call this.
+/// Starts tracing if `STRONGROOM_TRACE` is set. Called by functions that may run before C_Initialize.
 pub fn from_environment() {
     if let Some(path) = config::variable("STRONGROOM_TRACE") {
         start(Path::new(&path));
     }
 }
 
-/// Starts the trace that the configuration asks for, unless there is one already.
+/// Starts tracing if the configuration enables it, unless it is already on.
 pub fn install(config: &Config) {
     if let Some(path) = &config.trace {
         start(path);
     }
 }
 
-/// Starts a trace, unless there is one: the first stays for the life of the process. A file that cannot be opened
-/// is reported once on standard error.
+/// Starts tracing to `path`. The first destination is kept for the life of the process. A file that cannot be opened is
+/// reported once on standard error.
 fn start(path: &Path) {
     let sink = SINK.get_or_init(|| {
         let opened = Sink::open(path, 0o600);

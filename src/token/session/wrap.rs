@@ -1,4 +1,4 @@
-//! Keys that leave the token, wrapped under other keys (PKCS#11 3.2 §5.18.3, §5.18.4).
+//! Key wrapping: C_WrapKey and C_WrapKeyAuthenticated (PKCS#11 3.2 §5.18.3, §5.18.4).
 
 use super::keys::of_wrapping;
 use super::library::Library;
@@ -13,7 +13,7 @@ use strongroom_crypto::Secret;
 use strongroom_model::mechanism::{Key, Mechanism, Message, Params, Wrap, key};
 use strongroom_model::token::Handle;
 
-/// Which key to wrap, how, and by which other key.
+/// The key to wrap, the mechanism, and the wrapping key.
 #[derive(Clone, Copy)]
 pub struct KeyToWrap {
     pub mechanism: &'static Mechanism,
@@ -21,7 +21,7 @@ pub struct KeyToWrap {
     pub key: Handle,
 }
 
-/// A key that may leave under another one, for every function that wraps keys.
+/// A wrap request that has passed the policy checks. Shared by all wrapping functions.
 struct Leaving<'a> {
     token: &'a Token,
     access: Access<'a>,
@@ -58,7 +58,7 @@ impl<'a> Leaving<'a> {
         })
     }
 
-    /// Writes the audit log, before the caller gets the wrapped key.
+    /// Writes the audit entry. Must be called before the wrapped key is released.
     fn record(&self) -> Result<()> {
         let wrapping = self.wrapping.record()?;
         self.token.record_wrap(self.access, &self.key, wrapping, self.mechanism.name)
@@ -66,7 +66,7 @@ impl<'a> Leaving<'a> {
 }
 
 impl Library {
-    /// C_WrapKey. Returns the IV that the token made (`token_ivs`), if it did, so that the caller can be given it.
+    /// C_WrapKey. Returns the IV if the token generated one (`token_ivs`), to be passed back to the caller.
     pub fn wrap_key(
         &self,
         session: u64,
@@ -88,7 +88,7 @@ impl Library {
         Ok(iv)
     }
 
-    /// C_WrapKey with a nonce that the token makes. As [`Library::wrap_key_authenticated`], with the tag after the
+    /// C_WrapKey with a token-generated nonce. Like [`Library::wrap_key_authenticated`], but appends the tag to the
     /// wrapped key.
     pub fn wrap_key_and_tag(
         &self,
@@ -114,7 +114,8 @@ impl Library {
     }
 
     /// C_WrapKeyAuthenticated. `message` receives the nonce and the tag. Returns false after a length query. A
-    /// nonce from the caller needs the same switch as in C_WrapKey, else `MechanismParamInvalid`.
+    /// caller-supplied nonce must be allowed by the same setting as for C_WrapKey; otherwise the result is
+    /// `MechanismParamInvalid`.
     pub fn wrap_key_authenticated(
         &self,
         session: u64,

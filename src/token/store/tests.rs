@@ -1,4 +1,4 @@
-//! The store's contract: what is written comes back, what is tampered with does not.
+//! Tests of the store's guarantees: written records can be read back, and tampered ones are rejected.
 
 use super::*;
 use rusqlite::params;
@@ -91,7 +91,7 @@ fn a_new_file_is_not_put_beside_a_former_ones_log() {
     let (_folder, config, store) = fresh();
     put(&store, 1, 1, "former").unwrap();
     let beside = |suffix: &str| std::path::PathBuf::from(format!("{}{suffix}", config.path.display()));
-    // The log as a killed process leaves it.
+    // Capture a WAL like one left by a killed process.
     let former = raw(&config);
     former.execute_batch("UPDATE records SET version = 7").unwrap();
     let log = std::fs::read(beside("-wal")).unwrap();
@@ -155,13 +155,13 @@ fn tampering_is_noticed_and_the_rest_is_served() {
         assert_eq!(text(&again, 1), Err(Error::DeviceError), "{trick}");
         assert!(put(&again, 1, 2, "over it").is_err(), "{trick}");
         assert!(!again.verify().unwrap().faults.is_empty(), "{trick}");
-        // A list gives for each record what reading it alone gives.
+        // A bulk read gives the same result for each record as a single read.
         let mut told = Vec::new();
         let many = again.load_many(Kind::Object, vec![Id([2; 16]), Id([1; 16])], &mut |id, row| {
             told.push((id.0[0], row.map(|row| row.is_some())));
             Ok(())
         });
-        // A broken sum also breaks the root; everything else leaves the others usable.
+        // A corrupt bucket sum also invalidates the root; any other tampering leaves other records usable.
         if trick.contains("digest") {
             assert_eq!(many, Err(Error::DeviceError), "{trick}");
         } else {
@@ -333,8 +333,8 @@ fn a_full_disk_loses_nothing() {
     assert!(store.verify().unwrap().faults.is_empty());
 }
 
-/// No byte of a change is written before the change is complete, however large it is. Otherwise parts of a change that
-/// was undone could later overwrite what others wrote.
+/// Nothing is written to the WAL before the commit, however large the transaction. Otherwise parts of a rolled-back
+/// transaction could later overwrite other writers' data.
 #[test]
 fn a_large_change_that_is_undone_leaves_the_log_alone() {
     let (_folder, config, store) = fresh();
@@ -396,7 +396,7 @@ fn drafts_of_killed_processes_go_with_the_next_one() {
 fn ids_of_records_that_follow_each_other_share_a_page_for_a_while() {
     let ids: Vec<Id> = (0..320).map(|_| Id::of_next().unwrap()).collect();
     let starts: std::collections::BTreeSet<_> = ids.iter().map(|id| [id.0[0], id.0[1]]).collect();
-    // Other tests of this process take ids, too.
+    // Other tests in this process also generate ids.
     assert!((10..=80).contains(&starts.len()), "{}", starts.len());
     let rest: std::collections::BTreeSet<_> = ids.iter().map(|id| id.0[2..].to_vec()).collect();
     assert_eq!(rest.len(), ids.len());

@@ -1,4 +1,5 @@
-//! Two applications over one token in one process: what one does reaches the other only through the token's file.
+//! Tests of isolation between applications that share a token in one process. They affect each other only through the
+//! token file.
 
 use super::*;
 use crate::session::Output;
@@ -13,7 +14,7 @@ use strongroom_model::token::Role;
 const OFFICER: &[u8] = b"officer-1";
 const PIN: &[u8] = b"pw-user";
 
-/// A host with a token that has a user, in a folder of its own.
+/// Creates a host in a temporary directory, with an initialised token and one user.
 fn host() -> (tempfile::TempDir, Host) {
     let folder = tempfile::tempdir().unwrap();
     let host = Host::new(vec![SlotConfig::for_test(folder.path())]).unwrap();
@@ -38,7 +39,7 @@ fn opened(host: &Host) -> Application<'_> {
     application
 }
 
-/// Makes a call of an application.
+/// Runs `f` in the context of an application.
 fn call<T>(application: &Application<'_>, work: impl FnOnce(&'static Library) -> T) -> T {
     application.run(|| work(Library::current().unwrap()))
 }
@@ -90,7 +91,7 @@ fn logins_sessions_and_their_objects_are_one_applications() {
     log_in(&second, other);
     assert!(found(&second, other).is_empty(), "the same user, and still another's session object");
     assert_eq!(can_encrypt(&second, other, key).err(), Some(Error::KeyHandleInvalid));
-    // A number that only the first application has.
+    // A session handle that only the first application has.
     let more = session(&first);
     assert_eq!(can_encrypt(&second, more, key).err(), Some(Error::SessionHandleInvalid));
 
@@ -121,7 +122,7 @@ fn what_is_on_the_token_is_everybodys() {
     assert!(found(&second, other).is_empty());
     assert_eq!(can_encrypt(&second, other, seen[0]).err(), Some(Error::KeyHandleInvalid));
 
-    // A new token takes the place of the old one, under the second application.
+    // The token is reinitialised while the second application is using it.
     first.is_of_the_house();
     new_key(&first, one, vec![(CKA_TOKEN, Value::Bool(true))]).unwrap();
     let old = found(&second, other)[0];
@@ -205,14 +206,14 @@ fn an_application_is_only_whom_it_may_be() {
         "a PIN without a name is the client's own user's"
     );
     assert_eq!(log_in(None, b"pw-web"), Ok(()));
-    // Nobody was locked, and the next application is free again.
+    // No user was locked out, and the next application is unrestricted again.
     drop(client);
     let next = opened(&host);
     let session = session(&next);
     call(&next, |library| library.login(session, CKU_USER, None, PIN).unwrap());
 }
 
-/// A client of the service's own account that connects and says nothing leaves its rights to nobody.
+/// A privileged client that connects and never initialises must not pass its privileges to the next application.
 #[test]
 fn the_next_application_has_no_rights_of_the_last() {
     let (_folder, host) = host();

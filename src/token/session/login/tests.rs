@@ -1,4 +1,4 @@
-//! What may happen while a password is checked, forced to happen at exactly that moment.
+//! Deterministic tests of races with the password check during a login.
 
 use super::*;
 use crate::session::application::Host;
@@ -8,7 +8,7 @@ use strongroom_model::config::SlotConfig;
 const OFFICER: &[u8] = b"officer-1";
 const PIN: &[u8] = b"pw-user";
 
-/// How many logins and logouts of the user the audit log records, those counted in one entry included.
+/// Counts the user's logins and logouts in the audit log, including aggregated ones.
 fn told(token: &Token) -> (u64, u64) {
     // Repeated logins are counted in memory, and written together with the next entry.
     let officer = token.log_in(Role::Officer, None, OFFICER).expect("officer");
@@ -32,7 +32,7 @@ fn told(token: &Token) -> (u64, u64) {
 #[test]
 fn a_login_that_comes_too_late_is_none() {
     let folder = tempfile::tempdir().unwrap();
-    // Not the library of the process: tests of applications run beside this one, and would call it.
+    // Avoid the global library: application tests run in parallel, and their calls would go to it.
     let host = Host::new(vec![SlotConfig::for_test(folder.path())]).unwrap();
     let application = host.application().unwrap();
     application.initialize().unwrap();
@@ -46,7 +46,7 @@ fn a_login_that_comes_too_late_is_none() {
     let now = |handle| library.session(handle).unwrap();
     let logged_in = || library.logged_in(0).unwrap();
 
-    // Somebody else logs in meanwhile: first with the same role, then with the other one.
+    // Another login completes first: once with the same role, once with the other.
     let prove = || token.log_in(Role::User, None, PIN);
     let late = library.log_in(now(session), Role::User, || {
         library.login(session, CKU_USER, None, PIN).unwrap();

@@ -1,5 +1,5 @@
-//! Attacks below SQL: pages of an older copy of the file put back, singly and in pairs, and bytes
-//! flipped. Whatever is served must be what was written last.
+//! Page-level rollback attacks: pages from an older copy of the file are spliced in, singly and in pairs. Any record
+//! that is returned must be the latest version.
 
 use super::*;
 
@@ -9,14 +9,14 @@ fn long(text: &str) -> String {
     text.repeat(60)
 }
 
-/// The file's bytes with the whole log moved into it.
+/// Returns the file's bytes after a full checkpoint.
 fn bytes_of(config: &SlotConfig, store: &Store) -> Vec<u8> {
     store.suspend();
     raw(config).query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |_| Ok(())).unwrap();
     std::fs::read(&config.path).unwrap()
 }
 
-/// A file of `bytes` in its own folder, under the seal key of `config`.
+/// Writes `bytes` as a token file in a new directory, with the seal key of `config`.
 fn copy_of(config: &SlotConfig, bytes: &[u8]) -> (tempfile::TempDir, SlotConfig) {
     let folder = tempfile::tempdir().unwrap();
     let mut copy = config.clone();
@@ -25,10 +25,11 @@ fn copy_of(config: &SlotConfig, bytes: &[u8]) -> (tempfile::TempDir, SlotConfig)
     (folder, copy)
 }
 
-/// What each record must read as; `None`: removed.
+/// The expected content of each record; `None` if it was deleted.
 type Expected = Vec<(u8, Option<String>)>;
 
-/// Asserts that nothing but the expected is served, and that `verify` sees what a load saw.
+/// Asserts that only the expected content is returned, and that `verify` detects whatever a load rejected. Returns
+/// whether tampering was detected.
 fn assert_never_altered(config: &SlotConfig, expected: &Expected, what: &str) -> bool {
     let Ok(store) = Store::open(config) else { return true };
     let mut refused = false;

@@ -1,12 +1,12 @@
-//! Removed data is in none of the token's files any more: bodies, data keys and index terms, whatever pages they lay on
-//! and wherever these pages moved. All unused parts of the file are blank.
+//! Tests that deleted bodies, data keys and index terms leave no residue in any of the token's files, however their
+//! pages were moved, and that all unused space is zeroed.
 
 use super::unused::unused;
 use super::*;
 use strongroom_base::dice::Dice;
 use strongroom_crypto::random;
 
-/// The bytes of the file, its log and the index beside it.
+/// Returns the concatenated bytes of the database, the WAL and the WAL index.
 fn files(config: &SlotConfig) -> Vec<u8> {
     files_of(config, &["", "-wal", "-shm"])
 }
@@ -21,7 +21,7 @@ fn files_of(config: &SlotConfig, suffixes: &[&str]) -> Vec<u8> {
     all
 }
 
-/// The names of those pieces that are somewhere in these bytes.
+/// Returns the names of the fragments that occur in these bytes.
 fn present<'a>(heap: &[u8], pieces: &'a [(String, Vec<u8>)]) -> Vec<&'a str> {
     use std::collections::HashMap;
     const SIZE: usize = 16;
@@ -34,7 +34,7 @@ fn present<'a>(heap: &[u8], pieces: &'a [(String, Vec<u8>)]) -> Vec<&'a str> {
     found
 }
 
-/// What the file has of these records now: pieces with their names.
+/// Returns the stored bytes of these records, as named fragments.
 fn pieces(config: &SlotConfig, ids: &[u8]) -> Vec<(String, Vec<u8>)> {
     let connection = raw(config);
     let mut pieces = Vec::new();
@@ -77,13 +77,13 @@ fn remove(store: &Store, id: u8) {
 fn nothing_stays_of_many_records_of_all_sizes() {
     let (_folder, config, store) = fresh();
     let other = Store::open(&config).unwrap();
-    // Small ones that share pages, and large ones with pages of their own.
+    // Small records that share pages, and large ones with overflow pages.
     let ids: Vec<u8> = (1..=120).collect();
     for id in &ids {
         let length = [150, 700, 1_900, 9_000][usize::from(*id) % 4] + usize::from(*id);
         put_random(&store, *id, 1, length);
     }
-    // Some change in between, so that pages are split and joined.
+    // Update some records in between, so that pages are split and merged.
     let (stay, go): (Vec<u8>, Vec<u8>) = ids.iter().partition(|id| **id % 5 == 0);
     let mut gone = pieces(&config, &go);
     for id in go.iter().filter(|id| **id % 3 == 0) {
@@ -124,7 +124,7 @@ fn a_reader_keeps_the_traces_no_longer_than_it_reads() {
     drop(reading);
     store.tidy(Duration::ZERO);
     assert_eq!(present(&files(&config), &gone), [""; 0]);
-    // A process that was killed before it could clear the log: the next one that writes does it.
+    // Simulate a process killed before it could purge the WAL: the next writer does it.
     let gone = pieces(&config, &[2]);
     let reading = reader.unchecked_transaction().unwrap();
     let _: i64 = reading.query_row("SELECT count(*) FROM records", [], |row| row.get(0)).unwrap();
@@ -139,7 +139,7 @@ fn random_id(dice: &mut Dice) -> Id {
     Id(std::array::from_fn(|_| dice.below(256) as u8))
 }
 
-/// Pieces of 16 bytes of what only this record has in the file; not all pieces of a body.
+/// Returns a sample of 16-byte fragments that are unique to this record.
 fn samples(connection: &rusqlite::Connection, kind: Kind, id: Id) -> Vec<(&'static str, Vec<u8>)> {
     let mut samples = Vec::new();
     for (name, query) in [
@@ -158,7 +158,7 @@ fn samples(connection: &rusqlite::Connection, kind: Kind, id: Id) -> Vec<(&'stat
     samples
 }
 
-/// Which of the samples are in the files, and in which page.
+/// Returns the samples still found in the files, with their page numbers.
 fn left(config: &SlotConfig, samples: &[(&'static str, Vec<u8>)]) -> Vec<(&'static str, usize)> {
     left_in(config, &["", "-wal", "-shm"], samples)
 }
@@ -175,7 +175,7 @@ fn left_in(
     samples.iter().filter_map(find).collect()
 }
 
-/// A record of some kind and size, or its next version.
+/// Writes a record, or its next version, with random size and content.
 fn put_any(store: &Store, dice: &mut Dice, (kind, id, version): (Kind, Id, u64)) {
     let length = match dice.below(120) {
         0 => 70_000 + dice.below(30_000),
@@ -200,7 +200,7 @@ fn put_any(store: &Store, dice: &mut Dice, (kind, id, version): (Kind, Id, u64))
 #[test]
 #[ignore = "18 s without optimisation: ci/test"]
 fn nothing_stays_right_after_any_of_many_removals() {
-    // In memory, because a disk takes long for thousands of syncs, and this test is not about the disk.
+    // Use tmpfs, because thousands of syncs are slow on a disk and are not what this test checks.
     let folder = tempfile::tempdir_in("/dev/shm").unwrap();
     let config = SlotConfig::for_test(folder.path());
     let store = Store::create(&config, |_| Ok(())).unwrap();
@@ -208,8 +208,8 @@ fn nothing_stays_right_after_any_of_many_removals() {
     let connection = raw(&config);
     let (mut dice, mut live, mut gone, mut removals) = (Dice(4), Vec::new(), Vec::new(), 0);
     while removals < 2_000 {
-        // For some time two stores at random, where each drops its cache when the other one has written. Then one
-        // alone.
+        // Alternate between phases with two stores, where each write invalidates the other's cache, and phases with
+        // one.
         let store = &stores[if removals % 400 < 100 { dice.below(2) } else { 0 }];
         // The file grows and shrinks, so that pages are split and joined.
         let grows = live.len() < 20 || (live.len() < 100 && (removals / 100) % 2 == 0);
@@ -230,7 +230,7 @@ fn nothing_stays_right_after_any_of_many_removals() {
                 let (kind, id, _) = live.swap_remove(dice.below(live.len()));
                 let going = samples(&connection, kind, id);
                 assert!(going.len() >= 3);
-                // Nothing came back from the cache of a connection.
+                // No deleted data was rewritten from a connection's page cache.
                 assert_eq!(left_in(&config, &["-wal"], &gone), vec![], "removal {removals}");
                 store.write(|change| change.remove(kind, id)).unwrap();
                 removals += 1;
@@ -263,7 +263,7 @@ fn nothing_stays_of_an_exchanged_data_key() {
     }
     for round in 0..40 {
         let version = 2 * round + 1;
-        // In every other round a sharer loses the data key. In all others it is made anew for its owner alone.
+        // In even rounds a grantee's data key is removed. In odd rounds only the owner's key is replaced.
         let shared = round % 2 == 0;
         let first = store.write(|change| {
             write(version, change)?;

@@ -1,4 +1,4 @@
-//! Epochs in the file: a new one begins, records are encrypted anew, and the earlier one ends.
+//! Tests of epoch rotation: starting a new epoch, re-encrypting records, and dropping the old epoch.
 
 use super::*;
 use crate::store::rows::{Identity, RecordRow};
@@ -10,7 +10,7 @@ fn learn(store: &Store, number: u32) -> Secret {
     secret
 }
 
-/// Encrypts all records of earlier epochs anew, two at a time. Gives the number of steps.
+/// Re-encrypts all records of earlier epochs, two at a time. Returns the number of batches.
 fn reseal(store: &Store) -> usize {
     let (mut mark, mut steps) = (Mark::default(), 0);
     while let Some(next) = store.write(|change| change.reseal(mark, 2)).unwrap() {
@@ -42,12 +42,12 @@ fn a_new_epoch_closes_the_earlier_one_and_everybody_follows() {
     assert_ne!(old.root, old.epochs[&1]);
     learn(&store, 2);
     assert_eq!(store.stale(), Ok(5));
-    // Another process writes under the new epoch with its next transaction, and reads both.
+    // Another process uses the new epoch from its next transaction on, and can read both epochs.
     put(&other, 7, 1, "new").unwrap();
     assert_eq!(whole(&store, 7).record.header.epoch, 2);
     assert_eq!(text(&other, 1).unwrap().as_deref(), Some("text"));
     assert_eq!(store.write(|change| change.drop_epochs()), Ok(vec![]), "not while records need it");
-    // If the process is killed after the first step, the next one begins from the start.
+    // If the process is killed after the first batch, the next process restarts the scan.
     store.write(|change| change.reseal(Mark::default(), 2)).unwrap();
     let again = Store::open(&config).unwrap();
     assert_eq!((again.stale(), reseal(&again), again.stale()), (Ok(3), 2, Ok(0)));
@@ -64,7 +64,7 @@ fn a_new_epoch_closes_the_earlier_one_and_everybody_follows() {
     let after = whole(&store, 1);
     assert_eq!(after.record.header, Header { epoch: 2, ..before.record.header });
     assert_eq!((&after.keys, &after.terms), (&before.keys, &before.terms));
-    // A host that has only the earlier secrets can decrypt nothing of it, and nobody accepts what that host forges.
+    // A host with only the old secrets can neither decrypt the record nor forge one.
     let his = Keys::new(store.token_id(), Secret::random(32).unwrap(), old);
     assert!(seal::open(&his, &after.record, BodyKey::Seal).is_err());
     let claimed = Record { header: Header { epoch: 1, ..after.record.header }, ..after.record.clone() };
@@ -91,7 +91,7 @@ fn hosts_that_seal_the_same_anew_make_the_same() {
     assert_eq!((reseal(&one), reseal(&two)), (1, 1));
     assert_eq!(one.summary().unwrap(), two.summary().unwrap());
     assert_ne!(whole(&one, 1).record.body, rows[0].record.body);
-    // Each of the two files has a key of its own: neither opens with what the other one's seal gives.
+    // Each file still has its own file key.
     assert!(one.keys.file != two.keys.file);
 }
 

@@ -1,8 +1,8 @@
-//! Exports show one moment, keep nobody waiting, and leave nothing in the files that is deleted meanwhile.
+//! Tests that an export is a consistent snapshot, blocks no writer, and leaves no residue of data deleted meanwhile.
 
 use super::*;
 
-/// Whether these bytes are anywhere in the token's files.
+/// Returns the token's files that contain these bytes.
 fn anywhere(config: &SlotConfig, bytes: &[u8]) -> Vec<String> {
     let folder = std::fs::read_dir(config.path.parent().unwrap()).unwrap();
     let files = folder.map(|entry| entry.unwrap().path());
@@ -27,7 +27,7 @@ fn an_export_is_of_one_moment_and_what_is_deleted_meanwhile_is_gone_after_it() {
         .export(&mut |row| {
             let Row::Record(row) = row else { return Ok(()) };
             seen.push(row.record.header.id.0[0]);
-            // Others go on working, and their deletions succeed at once.
+            // Other writers are not blocked, and their deletions succeed immediately.
             if seen.len() == 2 {
                 let config = config.clone();
                 let work = move || {
@@ -35,7 +35,7 @@ fn an_export_is_of_one_moment_and_what_is_deleted_meanwhile_is_gone_after_it() {
                     store.write(|change| change.remove(Kind::Object, Id([7; 16]))).unwrap();
                     put(&store, 50, 1, "made meanwhile").unwrap();
                 };
-                // On a thread of its own: the export holds this one's locks.
+                // Use another thread, because this one holds the export's locks.
                 std::thread::spawn(work).join().unwrap();
             }
             Ok(())

@@ -1,5 +1,5 @@
-//! Several seals of one token. Each opens it, and none can be forged. One can be exchanged while others open the token.
-//! An exchange that is broken off anywhere leaves a token that opens.
+//! Tests of multiple seals: each opens the token, none can be forged, and the token can be opened at every point of a
+//! rotation, even an interrupted one.
 
 use super::*;
 use std::sync::atomic::AtomicBool;
@@ -67,7 +67,7 @@ fn each_seal_opens_and_a_removed_one_does_not() {
     assert!(store.verify().unwrap().faults.is_empty());
 }
 
-/// A credential holds what a key file holds: moving from one to the other needs no new seal.
+/// A credential has the same content as a key file, so switching between them needs no new seal.
 #[test]
 fn a_credential_is_a_key_file_in_another_place() {
     let (folder, config, _store) = fresh();
@@ -88,8 +88,8 @@ fn a_credential_is_a_key_file_in_another_place() {
     assert_eq!(opens(&config, &credential(folder.path().to_owned())), Err(Error::TokenNotRecognized));
 }
 
-/// Alters every byte of a seal's row. This seal then opens nothing or the same token, and is reported as altered. The
-/// other seal still opens the token.
+/// Corrupts each byte of a key slot in turn. The slot is reported as altered, and either fails to open or opens the
+/// same token. The other seal keeps working.
 #[test]
 fn an_altered_seal_is_named_and_the_others_open() {
     let (folder, config, store) = fresh();
@@ -122,7 +122,7 @@ fn an_altered_seal_is_named_and_the_others_open() {
         Err(Error::ActionProhibited),
         "the altered one opens nothing"
     );
-    // Forged from a valid seal: with another number, another name, or of another token.
+    // Forge slots by copying a valid one under another number, under another name, or from another token.
     write("seal-1", &good);
     write("seal-7", &good);
     write("seal-x", &good);
@@ -175,7 +175,7 @@ fn there_are_not_too_many() {
     assert_eq!(add(&store, &other_key(&folder, "one more")), Ok(10));
 }
 
-/// The old key opens a copy of the file from before the exchange, and no later one.
+/// The old key opens a copy of the file from before the rotation, but not a later one.
 /// Threat model, "A rotated seal": a copy of the file from after the rotation
 /// Threat model, "A rotated seal": a copy of the file from before
 #[test]
@@ -220,7 +220,7 @@ fn a_passphrase_is_exchanged_too() {
     assert_eq!(opens(&config, &config.seal), Err(Error::TokenNotRecognized));
 }
 
-/// Exchanges that were broken off before and after the new key took its place.
+/// Covers rotations interrupted before and after the new key file was installed.
 #[test]
 fn what_was_broken_off_is_swept_by_the_next_exchange() {
     use SealState::*;
@@ -233,7 +233,7 @@ fn what_was_broken_off_is_swept_by_the_next_exchange() {
     assert_eq!(opens(&config, &config.seal), Ok(()));
     assert_eq!(rotate(&store, &config.seal), Ok((3, vec![1, 2])));
     assert_eq!(states(&store, &config.seal), [(3, InUse)]);
-    // The new key took its place, but the transaction was not committed.
+    // The new key file was installed, but the transaction was not committed.
     let rotation = begin(&store, &config.seal).unwrap();
     store.write(|change| rotation.add(change)).unwrap();
     let broken: Result<()> = store.write(|change| {
@@ -249,7 +249,7 @@ fn what_was_broken_off_is_swept_by_the_next_exchange() {
     assert_eq!(drafts.filter(|name| name.to_string_lossy().contains("draft")).count(), 0);
 }
 
-/// If somebody else changed the seals meanwhile, an exchange or a removal ends before anything is lost.
+/// A rotation or removal aborts safely if the seals were changed concurrently.
 #[test]
 fn two_officers_at_once_lose_nothing() {
     let (folder, config, store) = fresh();
@@ -311,7 +311,7 @@ fn others_open_it_at_every_moment_of_many_exchanges() {
     assert!(openings > 50, "only {openings} openings");
 }
 
-/// The new key has the old one's place, and the old wrapping is still there, but nothing opens it any more.
+/// The new key file is installed, and the old key slot still exists but can no longer be opened.
 #[test]
 fn what_an_exchange_left_is_no_reason_to_remove_the_last_good_seal() {
     use SealState::*;
@@ -332,7 +332,7 @@ fn what_an_exchange_left_is_no_reason_to_remove_the_last_good_seal() {
     assert_eq!(states(&store, &second), [(3, InUse)]);
 }
 
-/// The key was read, and then another process exchanged it while this one waited for the file.
+/// Another process rotates the key after this one has read it, while it waits for the write lock.
 #[test]
 fn a_token_is_not_made_anew_under_a_key_that_was_exchanged() {
     let (_folder, config, store) = fresh();

@@ -1,5 +1,5 @@
-//! Finds data in unused parts of a token's file. Walks through SQLite's format from the schema on, by what the pages
-//! themselves say, and without SQLite's help.
+//! Finds nonzero bytes in the unused parts of a token file, by parsing SQLite's page format directly from the schema's
+//! root pages.
 
 use super::*;
 
@@ -19,14 +19,14 @@ fn a_file_with_pages_of_another_kind_is_refused() {
 
 struct Walk {
     file: Vec<u8>,
-    /// The pages that were looked at.
+    /// The pages visited so far.
     pages: Vec<usize>,
-    /// The places of unused bytes that are not zero.
+    /// The locations of nonzero unused bytes.
     found: Vec<String>,
 }
 
-/// The places of unused bytes that are not zero, after the log was moved into the file. Panics unless every page is
-/// found in exactly one place of the file's trees, chains and lists.
+/// Returns the locations of nonzero unused bytes in a checkpointed file. Panics unless every page occurs exactly once
+/// in the B-trees, overflow chains and free list.
 pub fn unused(config: &SlotConfig, connection: &rusqlite::Connection) -> Vec<String> {
     let mut statement =
         connection.prepare_cached("SELECT rootpage FROM sqlite_schema WHERE rootpage > 0").unwrap();
@@ -47,7 +47,7 @@ impl Walk {
         self.file[at..at + length].iter().fold(0, |number, byte| number << 8 | usize::from(*byte))
     }
 
-    /// Reads SQLite's number of variable length. Also gives where it ends.
+    /// Reads a SQLite varint, and returns its value and end offset.
     fn varint(&self, at: usize) -> (usize, usize) {
         let mut number = 0;
         for (position, byte) in self.file[at..at + 9].iter().enumerate() {
@@ -102,7 +102,7 @@ impl Walk {
         }
     }
 
-    /// Gives where a cell ends, and walks through the pages that it leads to.
+    /// Returns a cell's end offset, and visits its child and overflow pages.
     fn cell(&mut self, kind: u8, start: usize) -> usize {
         let mut at = start;
         if kind & 8 == 0 {
@@ -144,7 +144,7 @@ impl Walk {
                 self.pages.push(leaf);
                 self.check("a free page", (leaf - 1) * PAGE, leaf * PAGE);
             }
-            // After the list's end there may be earlier entries: numbers of pages.
+            // Stale entries may follow the end of the list, but they are only page numbers.
             let numbers = self.file[start + 8 + 4 * leaves..start + PAGE].chunks(4);
             assert!(
                 numbers

@@ -1,9 +1,9 @@
-//! Commits that writers share.
+//! Tests of group commit and of fairness between writers.
 
 use super::*;
 
-/// The first writer holds the file until four others wait for it. Two of these succeed, one fails and one panics. All
-/// successful changes are committed at once.
+/// The first writer holds the lock until four others are queued. Two of those succeed, one fails and one panics. All
+/// successful writes share one commit.
 #[test]
 fn writers_who_wait_are_committed_together() {
     let (_folder, config, store) = fresh();
@@ -54,8 +54,8 @@ fn writers_who_wait_are_committed_together() {
     put(&store, 6, 1, "and one goes on").unwrap();
 }
 
-/// One process writes without a pause; another one has its turns all the same. (SQLite waits longer and longer between
-/// its looks at the lock, and a busy process would commit thousands of times before the other one has a turn.)
+/// A process that writes continuously must not starve another. With SQLite's default backoff, it would commit thousands
+/// of times before the other got the lock.
 #[test]
 fn a_busy_writer_starves_nobody() {
     let (_folder, config, store) = fresh();
@@ -80,7 +80,7 @@ fn a_busy_writer_starves_nobody() {
         turns
     });
     meanwhile.sort_unstable();
-    // The median, because the machine itself lets a thread wait now and then.
+    // Use the median, because the scheduler occasionally delays a thread.
     let middle = meanwhile[meanwhile.len() / 2];
     println!("commits of the busy one during a turn: {meanwhile:?}");
     assert!(middle < 100, "{meanwhile:?}");

@@ -1,4 +1,4 @@
-//! Reading the log for the token's own decisions, which are about what happened and not about who asks.
+//! Reads the audit log for the token's internal use, without an access check.
 
 use crate::audit::Entry;
 use crate::store::Store;
@@ -7,7 +7,8 @@ use strongroom_base::error::Result;
 /// How many entries are read at once.
 const BATCH: usize = 1000;
 
-/// Passes the entries from number `from` on to `take`, in order, until it answers false. Leaves out what does not open.
+/// Passes the entries starting at sequence number `from` to `visit`, in order, until it returns false. Skips entries
+/// that cannot be decrypted or parsed.
 pub(in crate::token) fn entries(
     store: &Store,
     from: u64,

@@ -1,9 +1,8 @@
-//! Entries of the audit log, written in the transaction that does what they record, and the token's signatures over
-//! them.
+//! Writes audit entries, in the same transaction as the action that they record, and signs checkpoints.
 //!
-//! To record something: `change.audit(access.login, Note::of(Event::…).object(id))` inside the write that does it.
-//! Write through [`Token::write`], never to the store alone. It adds the repeated logins that this process has counted,
-//! and sends the entries to the system's logger after the commit.
+//! To record an event, call `change.audit(access.login, Note::of(Event::…).object(id))` inside the write that performs
+//! it. Always write through [`Token::write`], never directly to the store: it adds this process's aggregated login
+//! events, and forwards the entries to syslog after the commit.
 
 use crate::audit::{self, Entry, Event, Note, chain};
 use crate::store::{Change, ReadRecords};
@@ -34,12 +33,12 @@ pub(in crate::token) use repeats::Repeats;
 const EVERY: u64 = 256;
 
 impl Change<'_> {
-    /// Records in this transaction what `who` does.
+    /// Appends an audit entry to this transaction, with `actor` as its actor.
     pub(in crate::token) fn audit(&mut self, who: Option<&Arc<Login>>, note: Note) -> Result<()> {
         self.enter(note.by(who.map(|login| login.person())))
     }
 
-    /// Records a note that names its actor already.
+    /// Appends an audit entry whose actor is already set.
     pub fn enter(&mut self, note: Note) -> Result<()> {
         if self.is_room_scarce() {
             return Ok(());
@@ -53,7 +52,7 @@ impl Change<'_> {
         self.append(line)
     }
 
-    /// Signs everything that was recorded so far.
+    /// Appends a checkpoint, which signs all entries so far.
     pub(in crate::token) fn checkpoint(&mut self, who: Option<&Arc<Login>>) -> Result<()> {
         let seed = seed_in(&self.own_record()?.1)?;
         let note = chain::checkpoint(&seed, &self.token_id().to_string(), &self.tip())?;
@@ -62,8 +61,8 @@ impl Change<'_> {
 }
 
 impl Note {
-    /// Adds the SHA-256 of the SubjectPublicKeyInfo of the public and private keys among these new objects. The two halves of
-    /// a pair share one hash. Those of several keys are separated by spaces.
+    /// Adds the SHA-256 of the SubjectPublicKeyInfo of each public or private key among these objects. A key pair
+    /// yields one hash; several hashes are separated by spaces.
     pub(in crate::token) fn public_keys<'a>(self, objects: impl IntoIterator<Item = &'a Object>) -> Note {
         let keys =
             objects.into_iter().filter(|object| matches!(object.class(), CKO_PUBLIC_KEY | CKO_PRIVATE_KEY));
@@ -78,25 +77,26 @@ impl Note {
     }
 }
 
-/// Each key of the token has its own rate limit. Session keys share one, because a caller can create any number of them.
+/// Returns the rate-limit bucket for an event. Each token key has its own. Session keys share one, because a caller can
+/// create any number of them.
 fn limit_subject(event: Event, key: &Key) -> String {
     if key.is_token() { format!("{} {}", event.name(), key.id()) } else { event.name().to_owned() }
 }
 
-/// The seed of the key that signs the log, from the fields of the token's own record.
+/// Returns the seed of the audit signing key from the token's metadata record.
 pub(in crate::token) fn seed_in(fields: &Object) -> Result<Secret> {
     let seed = Some(fields.bytes(AUDIT_KEY)).filter(|seed| !seed.is_empty()).map(Secret::from);
     seed.ok_or_else(|| Error::DeviceError.because("the token's own record has no audit key"))
 }
 
 impl Token {
-    /// Records something that changes nothing else. Nothing is recorded in a file that cannot be written: whoever can
-    /// write-protect it can also copy it.
+    /// Writes an audit entry for an action that changes nothing else. Does nothing if the file is read-only: anyone who
+    /// can write-protect it can also copy it.
     pub fn record(&self, access: Access<'_>, note: Note) -> Result<()> {
         self.record_note(note.by(access.login.map(|login| login.person())))
     }
 
-    /// As [`Token::record`], for a note that names its actor already. A rate-limited note may be only counted.
+    /// Like [`Token::record`], for an entry whose actor is already set. A rate-limited entry may be only counted.
     pub fn record_note(&self, mut note: Note) -> Result<()> {
         let store = self.store()?;
         if store.read_only() {
@@ -109,8 +109,9 @@ impl Token {
         admitted.map_or(Ok(()), |note| self.write(&store, Durable::OnDisk, |change| change.enter(note)))
     }
 
-    /// The note of a key's use. Without a login it is rate-limited, because anybody can use public keys and create session
-    /// keys. A secret or private key of the token is exempt: its owner asked for each use, and chose to require no login.
+    /// Builds the audit entry for a use of a key. Without a login it is rate-limited, because anyone can use public
+    /// keys and create session keys. Secret and private token keys are exempt: their owner asked to audit every use,
+    /// and chose not to require a login.
     pub(in crate::token) fn use_note(&self, access: Access<'_>, key: &Key) -> Note {
         let mut note = Note::of(Event::Use).by(access.login.map(|login| login.person())).object(key.id());
         if access.login.is_none() && (key.class() == CKO_PUBLIC_KEY || !self.is_stored_or_copy(key)) {
@@ -119,7 +120,7 @@ impl Token {
         note
     }
 
-    /// Records that a key left the token under another one. Session keys are recorded only if they ask for it.
+    /// Records that a key was wrapped. For a session key, does so only if its use is audited.
     pub fn record_wrap(&self, access: Access<'_>, key: &Key, wrapping: &Key, mechanism: &str) -> Result<()> {
         if !key.is_token() && !key.audits_use() {
             return Ok(());
@@ -133,7 +134,7 @@ impl Token {
         key.is_token() || self.index.read().is_copy(key)
     }
 
-    /// Counts a logout, which is recorded later.
+    /// Counts a logout, to be recorded with the next write.
     pub(in crate::token) fn record_logout(&self, login: &Login) {
         let same = self.store.read().as_ref().is_some_and(|store| store.token_id() == login.token);
         // A forked child may end its copy of a login that its parent still has.
@@ -142,7 +143,7 @@ impl Token {
         }
     }
 
-    /// Records what was counted, when the library ends. If this fails, nothing can be done.
+    /// Writes the aggregated logins and logouts when the library is finalised. Errors are ignored.
     pub(in crate::token) fn write_repeats(&self) {
         let store = self.store.read().clone();
         let anything = !self.repeats.read().notes().is_empty();

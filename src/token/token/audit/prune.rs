@@ -1,4 +1,4 @@
-//! Removes old entries from the log when an export has them.
+//! Pruning of old audit entries, which is allowed only once they have been exported.
 
 use crate::audit::chain::check_export;
 use crate::audit::{Entry, Event, Note, Tip, hash};
@@ -10,11 +10,11 @@ use crate::token::{Access, Token, policy};
 use std::io::BufRead;
 use strongroom_base::error::{Error, Result};
 
-/// The result of a removal.
+/// The result of pruning the audit log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Pruned {
     pub removed: u64,
-    /// The first entry that is left: a checkpoint, whose signature covers all entries before it.
+    /// The sequence number of the first remaining entry: a checkpoint, whose signature covers all earlier entries.
     pub first: u64,
 }
 
@@ -23,9 +23,9 @@ fn refused(why: impl std::fmt::Display) -> Error {
 }
 
 impl Token {
-    /// An officer removes the entries from before a time (RFC 3339, UTC), up to the last checkpoint before that time.
-    /// `ActionProhibited` unless the export has them all, is signed by this token and ends with an entry of this very
-    /// log. The removal is recorded: this is how `audit_verify` knows where the log may begin.
+    /// Prunes the entries before the last checkpoint that is older than `before` (RFC 3339, UTC). Officers only.
+    /// Returns `ActionProhibited` unless `export` contains all of them, is signed by this token, and ends with an entry
+    /// of this log. The pruning is itself recorded, which tells `audit_verify` where the log may start.
     pub fn audit_prune(&self, access: Access<'_>, before: &str, export: impl BufRead) -> Result<Pruned> {
         policy::may_manage(access, policy::Operation::PruneLog)?;
         let store = self.store()?;
@@ -63,8 +63,8 @@ impl Token {
         self.remove_exported(access, &store, before, first, found.tip)
     }
 
-    /// Removes all entries before the checkpoint `first`. `exported` is the end of the export. `FunctionFailed` when a
-    /// restore put another log there since the export was verified.
+    /// Deletes all entries before the checkpoint `first`. `exported` is the end of the export. Returns `FunctionFailed`
+    /// if a restore has replaced the log since the export was verified.
     pub(in crate::token) fn remove_exported(
         &self,
         access: Access<'_>,
@@ -88,8 +88,8 @@ impl Token {
     }
 }
 
-/// Whether the log still has this checkpoint, and still goes on from the export's end. Each entry has the hash of the
-/// one before, so all entries before these two are those that were verified.
+/// Returns whether the log still contains this checkpoint and the end of the export. Because of the hash chain, all
+/// earlier entries are then the ones that were verified.
 fn still_holds(change: &Change<'_>, first: Tip, exported: Tip) -> Result<bool> {
     if change.line(first.sequence)?.is_none_or(|line| hash(&line) != first.hash) {
         return Ok(false);
@@ -102,8 +102,8 @@ fn still_holds(change: &Change<'_>, first: Tip, exported: Tip) -> Result<bool> {
     Ok(false)
 }
 
-/// The last checkpoint before a time, if the export, which ends with entry `exported`, has all entries before it. The log
-/// was verified already.
+/// Returns the last checkpoint older than `before` whose preceding entries are all in the export, which ends at
+/// `exported`. The log must already have been verified.
 fn checkpoint_before(store: &Store, before: &str, exported: u64) -> Result<Option<Tip>> {
     let (mut next, mut last) = (1, None);
     loop {
@@ -125,7 +125,7 @@ fn checkpoint_before(store: &Store, before: &str, exported: u64) -> Result<Optio
     }
 }
 
-/// Whether the end that somebody remembers is this entry of the log, or the one before it.
+/// Returns whether the `remembered` end of the log is this entry or its predecessor.
 pub(in crate::token) fn follows(sequence: u64, line: &[u8], remembered: Option<Tip>) -> bool {
     let here = Tip { sequence, hash: hash(line) };
     let before = Entry::parse(line).and_then(|entry| {

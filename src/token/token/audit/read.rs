@@ -1,4 +1,5 @@
-//! Reading the log. Officers read its entries; anyone who can open the file can check that it is complete.
+//! Reading and verifying the audit log. Only officers may read entries, but anyone who can open the token file may
+//! verify it.
 
 use crate::audit::chain::{Chain, Findings};
 use crate::audit::{Entry, Event, Person, Tip};
@@ -12,23 +13,23 @@ use strongroom_base::error::{Error, Result};
 use strongroom_crypto::ed25519::PrivateKey;
 use strongroom_model::object::Object;
 
-/// How many entries are read at once. So memory stays small, and no other reader waits long.
+/// Number of entries read at once, to bound memory use and avoid blocking other readers.
 pub(in crate::token) const BATCH: usize = 1000;
 
-/// Which entries are wanted. A field that is `None` allows all.
+/// Criteria for selecting audit entries. A field that is `None` matches everything.
 #[derive(Clone, Debug, Default)]
 pub struct Filter {
-    /// Not before this time, in the form that entries have (RFC 3339, UTC).
+    /// The earliest time to include, in the entries' format (RFC 3339, UTC).
     pub since: Option<String>,
     /// An event's name.
     pub event: Option<String>,
-    /// Who did it, or to whom it was done.
+    /// The actor or the affected user.
     pub user: Option<Named>,
     /// An object's id.
     pub object: Option<String>,
 }
 
-/// Users whom a name or an id means. An entry has the name of its time, so ids decide.
+/// The users that a name or id refers to. Users can be renamed, so entries are matched by id.
 #[derive(Clone, Debug, Default)]
 pub struct Named {
     pub name: String,
@@ -36,7 +37,8 @@ pub struct Named {
 }
 
 impl Named {
-    /// Whether an entry's person is meant. One without an id typed a name that nobody had.
+    /// Returns whether an entry's principal matches. A principal without an id is an unknown user name, and is matched
+    /// by name.
     pub fn means(&self, person: &Person) -> bool {
         self.ids.contains(&person.id) || person.id.is_empty() && person.name == self.name
     }
@@ -57,13 +59,14 @@ impl Filter {
 #[derive(Clone, Debug, Default)]
 pub struct Verification {
     pub found: Findings,
-    /// Whether the log still has the entry that somebody remembers; `None` when nobody asked.
+    /// Whether the log contains the remembered entry; `None` if none was given.
     pub holds: Option<bool>,
 }
 
 impl Token {
-    /// Passes the entries from number `from` on to `take`, in order, until it answers false. Answers the number to go
-    /// on from. `UserNotLoggedIn` unless an officer asks; `DeviceError` for an entry that does not open.
+    /// Passes the entries starting at sequence number `from` to `visit`, in order, until it returns false. Returns the
+    /// sequence number to continue from. Fails with `UserNotLoggedIn` unless the caller is an officer, or `DeviceError`
+    /// if an entry cannot be decrypted.
     pub fn audit_lines(
         &self,
         access: Access<'_>,
@@ -91,8 +94,8 @@ impl Token {
         }
     }
 
-    /// Whom a name or an id means in the log: the user who has it now, under all names that they had. If nobody has it:
-    /// everybody who had it earlier. Errors as for [`Token::audit_lines`].
+    /// Resolves a name or id for filtering the log: to the user who has it now, including under their earlier names, or
+    /// else to everyone who once had it. Errors are as for [`Token::audit_lines`].
     pub fn audit_people(&self, access: Access<'_>, name: &str) -> Result<Named> {
         policy::may_manage(access, policy::Operation::ReadLog)?;
         let mut named = Named { name: name.to_owned(), ids: BTreeSet::new() };
@@ -117,20 +120,20 @@ impl Token {
         self.write(&*self.store()?, Durable::AsConfigured, |change| change.checkpoint(access.login))
     }
 
-    /// The public key (Ed25519, 32 bytes) that checkpoints are verified with; `None`: this host joined a cluster and
-    /// has not read the token's own record yet.
+    /// Returns the Ed25519 public key (32 bytes) for verifying checkpoints, or `None` if this host has joined a cluster
+    /// but not yet received the token's metadata record.
     pub fn audit_key(&self) -> Result<Option<[u8; 32]>> {
         public_key(&*self.store()?)
     }
 
-    /// Checks the whole chain of entries, and compares its end with the one that the token's file notes. `remembered`
-    /// is an end of the log that someone kept elsewhere, and that this log must contain.
+    /// Verifies the whole hash chain, and checks its end against the token's state row. `remembered` is an earlier end
+    /// of the log, stored elsewhere, that this log must contain.
     pub fn audit_verify(&self, remembered: Option<Tip>) -> Result<Verification> {
         let store = self.store()?;
         let log = store.log()?;
         let mut chain = Chain::whole(store.token_id().to_string(), public_key(&store)?);
         let (mut next, mut holds) = (1, remembered.map(|tip| tip == Tip::default()));
-        // Entries that are added meanwhile are left to the next check.
+        // Entries appended during the check are left for the next one.
         let end = log.tip.sequence.max(log.last);
         loop {
             let lines = store.lines(next, BATCH)?.into_iter().take_while(|(sequence, _)| *sequence <= end);

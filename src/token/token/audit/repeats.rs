@@ -1,5 +1,5 @@
-//! Counts logins whose password this process remembers, and logouts, until the next write or the end of the library. A
-//! durable write for each would cost more than everything else that they do.
+//! Aggregates logouts, and logins verified against a cached password, until the next write or until the library is
+//! finalised. A durable audit write for each would cost more than the login itself.
 
 use crate::audit::{Event, Note, Person, time};
 use std::collections::BTreeMap;
@@ -14,10 +14,10 @@ struct Count {
     last: SystemTime,
 }
 
-/// What this process still has to record about each user.
+/// Per-user login and logout counts that have not been written to the audit log yet.
 #[derive(Default)]
 pub struct Repeats {
-    /// The process that counted. A forked child does not record what its parent will.
+    /// The PID that collected the counts. A forked child must not record its parent's.
     process: u32,
     users: BTreeMap<Id, Count>,
 }
@@ -36,7 +36,7 @@ impl Repeats {
         count.last = now;
     }
 
-    /// Adds back what could not be written.
+    /// Merges back counts whose write failed.
     pub fn add(&mut self, earlier: Repeats) {
         if self.process != earlier.process {
             if self.users.is_empty() {
@@ -56,7 +56,7 @@ impl Repeats {
         }
     }
 
-    /// One note for each user: a single logout, or the counts.
+    /// Returns one audit entry per user: a single logout, or the aggregated counts.
     pub fn notes(&self) -> Vec<Note> {
         if self.process != std::process::id() {
             return Vec::new();

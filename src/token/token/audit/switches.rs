@@ -1,6 +1,5 @@
-//! Records which rules against attacks this host loosens, and whether it serves only what FIPS 140-3 approves. This is
-//! done at the first login after the configuration changed, because nothing else shows when the configuration file was
-//! written.
+//! Audits changes to the key-protection rules that this host relaxes, and to FIPS 140-3 approved-only mode. A change is
+//! recorded at the first login after it, because nothing else reveals when the configuration file was edited.
 
 use crate::audit::{Event, Note};
 use crate::store::{Change, ReadRecords, Store};
@@ -13,10 +12,11 @@ use strongroom_base::error::Result;
 use strongroom_crypto::Secret;
 
 const SECRET: &[u8] = b"rules against attacks";
-/// The row of `meta` with the switches that were on, as text: nonce, AES-256-GCM ciphertext and tag, bound to the token's id.
+/// The `meta` row with the last recorded settings, as text encrypted with AES-256-GCM (nonce, ciphertext, tag) and
+/// bound to the token id.
 const ROW: &str = "rules";
 
-/// What was recorded last. If the row was altered, the switches are recorded again.
+/// Decrypts the last recorded settings. If the row was tampered with, returns `None`, so they are recorded again.
 fn noted(secret: &Secret, token: &[u8], row: Option<Vec<u8>>) -> Option<Vec<u8>> {
     Some(user_keys::unwrap(secret, token, &row?).ok()?.to_vec())
 }
@@ -30,7 +30,7 @@ impl Token {
         format!("max_failures={failures} min_pin_length={length} {defaults}{rules}").trim_end().to_owned()
     }
 
-    /// Records a change of the switches since the last login, with the first user who logs in after it.
+    /// Records any change of these settings since the last login, attributing it to the user now logging in.
     pub(in crate::token) fn note_rules(&self, store: &Store, login: &Arc<Login>) -> Result<()> {
         if self.noted.load(Ordering::Relaxed) == u64::from(store.number()) {
             return Ok(());

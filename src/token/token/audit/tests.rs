@@ -1,4 +1,4 @@
-//! What the audit log records, and that nobody can tamper with it unnoticed.
+//! Tests of what the audit log records, and that tampering with it is detected.
 
 use super::super::tests::{House, OFFICER, access, insert, key, named};
 use super::*;
@@ -15,7 +15,7 @@ impl House {
         token.log_in(Role::Officer, None, OFFICER).unwrap()
     }
 
-    /// Everything in the log, read by an officer of another process.
+    /// Reads the whole audit log as an officer in another process.
     fn entries(&self) -> Vec<Entry> {
         let token = self.process();
         let (officer, mut all) = (self.officer(&token), Vec::new());
@@ -28,7 +28,7 @@ impl House {
         all
     }
 
-    /// The log's events from an entry on, each with its actor, or with the user it is about.
+    /// Returns the events from index `from` on, each with its actor or else its affected user.
     fn told(&self, from: usize) -> Vec<String> {
         let name = |entry: &Entry| {
             let person = entry.actor.as_ref().or(entry.user.as_ref());
@@ -106,7 +106,7 @@ fn passwords_wrong_and_right_are_recorded() {
     for guess in 0..6 {
         assert!(token.log_in(Role::User, None, format!("bob:guess {guess}").as_bytes()).is_err());
     }
-    // No user has the name before the colon. So all of it is a password, which is not recorded.
+    // No user has the name before the colon, so the whole PIN is a password and must not be recorded.
     assert!(token.log_in(Role::User, None, b"hunter:2").is_err());
     let officer = house.officer(&token);
     token.reset_password(access(&officer), "bob", b"new-password").unwrap();
@@ -239,7 +239,7 @@ fn a_name_means_its_present_user_under_all_names() {
     assert_eq!(about("robert"), ["user-created", "login", "user-renamed"]);
     assert_eq!(about("bob"), ["user-created", "login"]);
     assert_eq!((about(&first), about(&second)), (about("robert"), about("bob")));
-    // Nobody has the name any more: it means whoever had it.
+    // No user has the name any more, so it matches everyone who once had it.
     token.delete_user(access(&officer), "bob", false).unwrap();
     assert_eq!(about("bob").len(), 5);
     assert_eq!(about("carol"), Vec::<&str>::new());
@@ -281,8 +281,8 @@ fn a_log_cut_edited_reordered_or_added_to_is_noticed() {
     }
 }
 
-/// Somebody puts back the whole log of an earlier time, and what the token noted of it at that time. It is complete in
-/// itself: only an end that was kept elsewhere reveals it.
+/// An attacker rolls back the log together with the state row. The result is self-consistent, so only a log tip stored
+/// elsewhere reveals it.
 /// Threat model, "The audit log": also an older copy
 /// Threat model, "The audit log": also the seal key
 #[test]
@@ -303,7 +303,7 @@ fn a_log_put_back_is_noticed_by_an_earlier_export() {
     );
     assert!(house.faults().is_empty(), "as if the last two entries had never been");
     assert_eq!((holds(early), holds(exported)), (Some(true), Some(false)));
-    // Somebody with the seal key goes on from there: another history, signed and complete.
+    // An attacker with the seal key continues from there, creating a forked history that is complete and signed.
     let forger = house.process();
     let login = house.officer(&forger);
     records(&forger, &login, 5);
@@ -338,7 +338,7 @@ fn a_token_made_anew_names_the_end_of_the_old_log() {
     let first = &house.entries()[0];
     assert_eq!((&*first.event, &first.details["former_token"]), ("token-initialized", &id.to_string()));
     let tip = (&first.details["former_sequence"], &first.details["former_hash"]);
-    // The officer's password was checked for this, which makes no entry of its own.
+    // Checking the officer's password for this does not create a separate entry.
     assert_eq!(tip, (&before.sequence.to_string(), &hex(&before.hash)));
     assert_eq!(first.actor.as_ref().unwrap().name, "so");
 }
@@ -366,7 +366,7 @@ fn the_systems_logger_gets_each_line_after_the_commit() {
         assert_eq!(line.len(), line.trim_end().len());
         let _ = hash(line.as_bytes());
     }
-    // A logger that accepts no more, or that is gone, causes no error and stops nobody for ever.
+    // A full or missing syslog socket causes no error and does not block indefinitely.
     records(&token, &officer, 40);
     drop(logger);
     std::fs::remove_file(socket).unwrap();
@@ -374,7 +374,7 @@ fn the_systems_logger_gets_each_line_after_the_commit() {
     assert!(house.faults().is_empty());
 }
 
-/// How fast it is with a long log; run by hand: `cargo test --lib -- --ignored --nocapture long_log`.
+/// Benchmark with a long log. Run it manually: `cargo test --lib -- --ignored --nocapture long_log`.
 #[test]
 #[ignore = "a measurement"]
 fn measure_a_long_log() {

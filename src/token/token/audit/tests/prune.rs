@@ -1,4 +1,4 @@
-//! Only entries that an export has can be removed.
+//! Tests that audit entries can be pruned only after they were exported.
 
 use super::*;
 use strongroom_model::token::Role;
@@ -29,7 +29,7 @@ fn old_entries_leave_when_an_export_has_them() {
     let first = export(1);
     let tip = token.audit_verify(None).unwrap().found.tip.sequence;
     records(&token, &officer, 10);
-    // Refused: a user who may not do it, entries that are too young, and exports that are incomplete or of another log.
+    // Rejected: an unauthorised user, entries that are too recent, and exports that are incomplete or from another log.
     assert_eq!(prune(&alice, late, &first).err(), Some(Error::UserNotLoggedIn));
     assert_eq!(prune(&officer, early, &first).err(), refused);
     let lines: Vec<&[u8]> = first.split_inclusive(|byte| *byte == b'\n').collect();
@@ -63,7 +63,7 @@ fn old_entries_leave_when_an_export_has_them() {
     let found = house.process().audit_verify(None).unwrap().found;
     assert_eq!((found.first, found.faults.len()), (tip, 0));
     assert!(house.faults().is_empty());
-    // The log still goes on from the export, also from one that ends just before what is left.
+    // The log still verifies against the export, including one that ends just before the first remaining entry.
     let key = token.audit_key().unwrap().unwrap();
     let holds = |export: &[u8]| {
         let end = crate::audit::chain::check_export(export, key).unwrap().tip;
@@ -71,13 +71,13 @@ fn old_entries_leave_when_an_export_has_them() {
     };
     assert_eq!((holds(&first), holds(&foreign)), (Some(true), Some(false)));
     assert_eq!(holds(&lines[..lines.len() - 1].concat()), Some(true));
-    // The second time, with an export from where the log begins now.
+    // Prune again, with an export that starts at the log's new first entry.
     records(&token, &officer, 10);
     assert_eq!(prune(&officer, late, &first).err(), refused, "nothing more is in it");
     let second = export(tip);
     let again = prune(&officer, late, &second).unwrap();
     assert!(again.first > done.first && house.faults().is_empty());
-    // Somebody who removes more is noticed, even if the log then begins with a checkpoint.
+    // Deleting further entries is detected, even if the log then starts with a checkpoint.
     token.audit_checkpoint(access(&officer)).unwrap();
     let end = token.audit_verify(None).unwrap().found.tip.sequence;
     house.sql(&format!("DELETE FROM audit WHERE sequence < {end}"));
@@ -85,7 +85,7 @@ fn old_entries_leave_when_an_export_has_them() {
     assert!(faults.iter().any(|fault| fault.contains("are missing")), "{faults:?}");
 }
 
-/// A restore put another log there after the export was compared with the first one: nothing is removed.
+/// If a restore replaces the log after the export was verified, nothing is pruned.
 #[test]
 fn entries_of_a_log_that_was_replaced_meanwhile_stay() {
     let house = House::new();
@@ -103,7 +103,7 @@ fn entries_of_a_log_that_was_replaced_meanwhile_stay() {
     };
     let elsewhere = Tip { hash: [7; 32], ..exported };
     assert_eq!(remove(checkpoint, elsewhere), Err(Error::FunctionFailed), "the export is of another log");
-    // Another history from before the export on, with as many entries.
+    // Fork the history before the export, with the same number of entries.
     house.sql(
         "UPDATE meta SET value = (SELECT value FROM kept) WHERE name = 'state';
          DELETE FROM audit WHERE sequence > (SELECT max(sequence) - 4 FROM audit); DROP TABLE kept",
