@@ -1,4 +1,4 @@
-//! `key create`: makes a key from a name and a type alone.
+//! `key create`: generates a key from just a label and a type.
 
 use super::algorithm::HMAC_BYTES;
 use super::find::{ambiguous, called};
@@ -19,7 +19,7 @@ use strongroom_model::token::Role;
 
 #[derive(clap::Args)]
 pub struct Create {
-    /// What the key is called; both halves of a pair are.
+    /// The key's label. Both keys of a pair get it.
     #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
     label: String,
     /// Such as P-256, RSA-3072, Ed25519, ML-DSA-65, AES-256 or HMAC.
@@ -31,14 +31,15 @@ pub struct Create {
     /// Users (CU) who may use the key.
     #[arg(long, num_args = 1.., value_name = "NAME")]
     share_with: Vec<String>,
-    /// Succeed without a change if you have this key already. Otherwise a script creates a second key of that label.
+    /// Succeed without a change if you already have this key. Otherwise a script creates a second key with the same
+    /// label.
     #[arg(long)]
     skip_existing: bool,
 }
 
 #[derive(Clone, Copy)]
 enum Kind {
-    /// Bits.
+    /// The modulus size in bits.
     Rsa(u64),
     Curve(CurveName),
     Ed25519,
@@ -46,21 +47,21 @@ enum Kind {
     MlDsa(MlDsaSet),
     MlKem(MlKemSet),
     SlhDsa(slh_dsa::Set),
-    /// Bytes.
+    /// The key length in bytes.
     Aes(u64),
-    /// Bytes.
+    /// The key length in bytes.
     GenericSecret(u64),
 }
 
 /// The value of --type.
 #[derive(Clone)]
 struct KeyType {
-    /// As [`canonical`] gives it.
+    /// The type name, normalised by [`canonical`].
     name: String,
     kind: Kind,
 }
 
-/// One spelling for all the ways in which people write a type: `P-256`, `p256`, `EC:secp256r1`.
+/// Normalises the different spellings of a key type, such as `P-256`, `p256` and `EC:secp256r1`.
 fn canonical(text: &str) -> String {
     let word = text.to_ascii_lowercase().replace(['-', '_', ' '], "");
     match word.strip_prefix("ec:").unwrap_or(&word).replace(':', "").as_str() {
@@ -125,8 +126,8 @@ fn key_type(text: &str) -> Result<KeyType, &'static str> {
 }
 
 impl Create {
-    /// For --skip-existing: the answer if the key exists. A key of another type, or somebody else's, is not the one that
-    /// was asked for.
+    /// Implements --skip-existing: returns the output if the key exists. Fails if the existing key differs from the
+    /// requested one, for example in type or owner.
     fn existing(&self, context: &mut Context) -> Result<Option<Answer>, Failure> {
         let (LoggedIn { session, user, .. }, label) = (context.log_in(Some(Role::User))?, &self.label);
         let key = match called(&session, label, &[CKO_PRIVATE_KEY, CKO_SECRET_KEY])?[..] {
@@ -153,7 +154,8 @@ impl Create {
             .next("choose another label, or give the options that describe that key."))
     }
 
-    /// A second key of this name is seldom meant: from then on the name alone means neither. Scripts are told so afterwards.
+    /// Asks for confirmation if the label is in use, because a duplicate label is ambiguous and rarely intended.
+    /// Without a terminal, a warning is printed after the key is generated instead.
     fn ask_about_namesakes(&self, context: &mut Context) -> Result<(), Failure> {
         if !ask::is_somebody_there() {
             return Ok(());

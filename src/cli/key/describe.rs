@@ -1,4 +1,4 @@
-//! `key info` and `key generate-file`: describe a key, and export its public half.
+//! `key info` and `key generate-file`: show a key's attributes, and export its public key.
 
 use super::attributes;
 use super::find::{ambiguous, called};
@@ -61,7 +61,7 @@ pub struct Info {
     uri: String,
 }
 
-/// A `pkcs11:` URI that finds one key by token, label, id and class.
+/// Builds a `pkcs11:` URI that identifies a key by token, label, id and class.
 fn uri(seen: &Seen<'_>) -> Result<String, Failure> {
     let escaped = |bytes: &[u8]| {
         bytes.iter().fold(String::new(), |text, byte| match byte {
@@ -181,7 +181,8 @@ pub fn info(session: &Session, key: Handle) -> Outcome {
     }))
 }
 
-/// SubjectPublicKeyInfo of the one key pair with this name; either half is enough.
+/// Returns the SubjectPublicKeyInfo of the only key pair with this name. It is enough that the public or the private
+/// key exists.
 pub fn public_info(session: &Session, name: &str) -> Result<Vec<u8>, Failure> {
     let (mut found, mut keys): (Vec<Vec<u8>>, _) = (Vec::new(), Vec::new());
     for key in called(session, name, &[CKO_PRIVATE_KEY, CKO_PUBLIC_KEY])? {
@@ -199,7 +200,7 @@ pub fn public_info(session: &Session, name: &str) -> Result<Vec<u8>, Failure> {
     }
 }
 
-/// Writes the public half as PEM to a file or to standard output.
+/// Writes the public key as PEM to a file or to standard output.
 pub fn export(context: &mut Context, name: &str, path: Option<&Path>) -> Outcome {
     let (_, info) = context.find(|session| public_info(session, name))?;
     let text = pem::encode("PUBLIC KEY", info);

@@ -13,14 +13,14 @@ use strongroom_model::token::Handle;
 pub const CLASSES: [(&str, u64); 3] =
     [("private", CKO_PRIVATE_KEY), ("secret", CKO_SECRET_KEY), ("public", CKO_PUBLIC_KEY)];
 
-/// A shorter CKA_ID names a key only with `0x` before it. Labels such as `01` are as common as such ids, and a script that
-/// deletes the label must not hit another key.
+/// A shorter CKA_ID identifies a key only with a `0x` prefix. Labels such as `01` are as common as such ids, and a
+/// script that deletes by label must not hit another key.
 const MIN_BARE_ID_BYTES: usize = 8;
 
-/// How many ids a message lists.
+/// The maximum number of ids in an error message.
 const MAX_LISTED_IDS: usize = 5;
 
-/// A CKA_ID in the form that names its key.
+/// Formats a CKA_ID so that commands accept it as a key name.
 pub fn id_as_name(id: &[u8]) -> String {
     let prefix = if (1..MIN_BARE_ID_BYTES).contains(&id.len()) { "0x" } else { "" };
     format!("{prefix}{}", format::hex(id))
@@ -32,13 +32,13 @@ fn name_as_id(name: &str) -> Option<Vec<u8>> {
     hex(digits).ok().map(|Bytes(id)| id).filter(|id| id.len() >= min_bytes)
 }
 
-/// The one private or secret key with this label or id.
+/// Finds the only private or secret key with this label or id.
 pub fn the_one(session: &Session, key: &str) -> Result<Handle, Failure> {
     find_one(session, key, &[CKO_PRIVATE_KEY, CKO_SECRET_KEY])
 }
 
-/// The keys of these classes with this label or id. If there are none: those that go by this name (`key/names.rs`),
-/// else those with this CKA_ID.
+/// Finds the keys of these classes with this label or unique id. Falls back to display names (`key/names.rs`), and then
+/// to CKA_ID.
 pub fn called(session: &Session, name: &str, classes: &[u64]) -> Result<Vec<Handle>, Failure> {
     let mut found = Vec::new();
     for kind in [CKA_UNIQUE_ID, CKA_LABEL] {
@@ -63,7 +63,7 @@ pub fn called(session: &Session, name: &str, classes: &[u64]) -> Result<Vec<Hand
     Ok(found)
 }
 
-/// The failure for a name that several keys have, with the ways out. `what` they are: "keys" or "key pairs".
+/// Builds the error for a name that matches several keys, with advice on resolving it. `what` is "keys" or "key pairs".
 pub fn ambiguous(session: &Session, what: &str, name: &str, keys: &[Handle]) -> Failure {
     let mut failure = Failure::new(format!("{} {what} are called {name}.", keys.len()));
     let mut class = CKO_SECRET_KEY;
@@ -71,7 +71,7 @@ pub fn ambiguous(session: &Session, what: &str, name: &str, keys: &[Handle]) -> 
         let values = session.attributes(*key, [CKA_UNIQUE_ID, CKA_CLASS]);
         if let Ok([Ok(Value::Bytes(id)), Ok(Value::Ulong(of_key))]) = values.as_deref() {
             failure = failure.because(format!("id {}", String::from_utf8_lossy(id)));
-            // Private keys come before their public halves, and decide the advice.
+            // If any match is a private key, the advice is the one for private keys.
             class = if class == CKO_PRIVATE_KEY { class } else { *of_key };
         }
     }
@@ -86,7 +86,7 @@ pub fn ambiguous(session: &Session, what: &str, name: &str, keys: &[Handle]) -> 
     ))
 }
 
-/// The one key of these classes with this label or id.
+/// Finds the only key of these classes with this label or id.
 pub fn find_one(session: &Session, key: &str, classes: &[u64]) -> Result<Handle, Failure> {
     let found = called(session, key, classes)?;
     let words: Vec<_> =
@@ -109,8 +109,8 @@ pub fn find_one(session: &Session, key: &str, classes: &[u64]) -> Result<Handle,
     }
 }
 
-/// Warns when several keys have this label. PKCS#11 allows that, so nothing is refused; but a program that searches
-/// by label may take any of them.
+/// Warns if several keys have this label. PKCS#11 allows duplicates, so this is not an error, but a program that
+/// searches by label may get any of them.
 pub fn tell_namesakes(session: &Session, label: &str) -> Result<(), Failure> {
     for (classes, word) in [(&[CKO_PRIVATE_KEY, CKO_SECRET_KEY][..], ""), (&[CKO_PUBLIC_KEY], "public ")] {
         let mut many = 0;

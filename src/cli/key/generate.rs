@@ -58,7 +58,7 @@ pub struct Secret {
 }
 
 impl Secret {
-    /// A key with this label; all else follows the token's rules.
+    /// Returns options with this label. The token's defaults apply to all other attributes.
     pub fn called(label: &str, id: Option<Bytes>, share_with: &[String]) -> Secret {
         Secret { label: label.into(), id, attributes: Vec::new(), share_with: share_with.into() }
     }
@@ -77,7 +77,7 @@ pub enum Pair {
         #[command(flatten)]
         halves: Halves,
     },
-    /// A key pair on a curve, for ECDSA and ECDH; on x25519 and x448 for ECDH alone.
+    /// An elliptic-curve key pair, for ECDSA and ECDH; x25519 and x448 are for ECDH only.
     Ec {
         /// The curve.
         #[arg(long, value_enum, ignore_case = true)]
@@ -103,7 +103,7 @@ pub enum Pair {
         #[command(flatten)]
         halves: Halves,
     },
-    /// An SLH-DSA key pair: hash-based; s sets sign small and slowly, f sets fast and large.
+    /// An SLH-DSA key pair (hash-based). The s sets are slow with small signatures, the f sets fast with large ones.
     SlhDsa {
         /// The parameter set, as in SLH-DSA-SHA2-128s.
         #[arg(long, value_parser = slh_dsa_sets(), ignore_case = true)]
@@ -149,7 +149,7 @@ pub enum CurveName {
 }
 
 impl CurveName {
-    /// The mechanism that makes a pair on this curve, and its CKA_EC_PARAMS.
+    /// Returns the key generation mechanism and the CKA_EC_PARAMS for this curve.
     fn generator(self) -> (&'static str, &'static [u8]) {
         let montgomery = |curve: Montgomery| ("ec-montgomery-key-pair-gen", curve.oid_der());
         let curve = match self {
@@ -205,7 +205,7 @@ pub struct Halves {
     /// The private key's label.
     #[arg(long)]
     private_label: String,
-    /// CKA_ID of both halves in hex [default: a random one].
+    /// CKA_ID of both keys in hex [default: a random one].
     #[arg(long, value_name = "HEX", value_parser = hex)]
     id: Option<Bytes>,
     /// Such as wrap=true.
@@ -220,7 +220,7 @@ pub struct Halves {
 }
 
 impl Halves {
-    /// A pair with this label on both halves; all else follows the token's rules.
+    /// Returns options with this label for both keys. The token's defaults apply to all other attributes.
     pub fn called(label: &str, id: Option<Bytes>, share_with: &[String]) -> Halves {
         Halves {
             public_label: label.into(),
@@ -233,7 +233,7 @@ impl Halves {
     }
 }
 
-/// The template for a key in the token's file. Attributes that the user gives replace those of `base`.
+/// Builds the template for a token object. Attributes from the user override those in `base`.
 pub fn template(base: Vec<Assignment>, said: &[Assignment], share_with: &[String]) -> Template {
     let mut template = base;
     template.push((CKA_TOKEN, Value::Bool(true)));
@@ -245,7 +245,7 @@ pub fn template(base: Vec<Assignment>, said: &[Assignment], share_with: &[String
     template
 }
 
-/// Explains the errors that the user can do something about.
+/// Adds advice to the key generation errors that the user can fix.
 fn refused(error: Error) -> Failure {
     match error {
         Error::KeySizeRange => Failure::new("No key has that length; none was made.")
@@ -283,7 +283,7 @@ fn symmetric(context: &mut Context, mechanism: &str, length: u64, secret: &Secre
     Ok(Answer::done(format!("{label} is made ({} bits).", length * 8), json!({ "label": label, "id": id })))
 }
 
-/// Makes a key pair, and returns the CKA_UNIQUE_ID of the public and the private half.
+/// Generates a key pair, and returns the CKA_UNIQUE_ID of the public and of the private key.
 pub fn pair(
     context: &mut Context,
     mechanism: &str,
@@ -302,7 +302,7 @@ pub fn pair(
     Ok((unique_id(&session, public)?, unique_id(&session, private)?))
 }
 
-/// A random CKA_ID, which both halves of a pair have in common.
+/// Generates a random CKA_ID, to be shared by both keys of a pair.
 pub fn fresh_id() -> Result<Value, Failure> {
     let mut id = vec![0; 20];
     random::fill(&mut id)?;

@@ -1,6 +1,6 @@
-//! `key import`: keys made elsewhere. Each file, and each object of another token, is one transaction: once it is
-//! reported as imported, all of it is stored, whatever happens later. CKA_LOCAL, CKA_ALWAYS_SENSITIVE and
-//! CKA_NEVER_EXTRACTABLE are always false for imported keys.
+//! `key import`: imports keys that were generated elsewhere. Each file, and each object of another token, is one
+//! transaction: once it is reported as imported, all of it is stored, whatever happens later. CKA_LOCAL,
+//! CKA_ALWAYS_SENSITIVE and CKA_NEVER_EXTRACTABLE are always false for imported keys.
 
 pub mod options;
 #[cfg(unix)]
@@ -41,7 +41,7 @@ use wrapped::{KeyTypeClass, Wrapped};
     override_usage = "strongroom key import <FILE>... [OPTIONS]\n       strongroom key import <COMMAND>"
 )]
 pub struct Import {
-    /// Files, or folders with files called as keys usually are.
+    /// Files, or directories that contain files with the usual key extensions.
     #[arg(required = true)]
     files: Vec<PathBuf>,
     #[command(flatten)]
@@ -57,7 +57,7 @@ pub enum Command {
     /// Keys and certificates of PEM or DER files: PKCS#8 (encrypted or not), SEC1, PKCS#1, X.509.
     #[command(override_usage = "strongroom key import pem <FILE>... [OPTIONS]")]
     Pem {
-        /// Files, or folders with files called .pem, .key, .der, .crt or .cer.
+        /// Files, or directories with .pem, .key, .der, .crt or .cer files.
         #[arg(required = true)]
         files: Vec<PathBuf>,
         #[command(flatten)]
@@ -68,7 +68,7 @@ pub enum Command {
     /// Keys with their certificates of PKCS#12 files.
     #[command(override_usage = "strongroom key import pkcs12 <FILE>... [OPTIONS]")]
     Pkcs12 {
-        /// Files, or folders with files called .p12 or .pfx.
+        /// Files, or directories with .p12 or .pfx files.
         #[arg(required = true)]
         files: Vec<PathBuf>,
         #[command(flatten)]
@@ -86,19 +86,19 @@ pub enum Command {
         override_usage = "strongroom key import secret <FILE>... --key-type <KEY_TYPE> [OPTIONS]"
     )]
     Secret {
-        /// Files, or folders with files called .bin, .key or .hex.
+        /// Files, or directories with .bin, .key or .hex files.
         #[arg(required = true)]
         files: Vec<PathBuf>,
         /// What the keys are for: AES, or MACs and derivation (generic-secret).
         #[arg(long, value_enum)]
         key_type: SecretType,
-        /// How a key stands in its file [default: binary, unless it looks like text].
+        /// How the key is encoded in its file [default: binary, unless it looks like text].
         #[arg(long, value_enum)]
         encoding: Option<Encoding>,
         #[command(flatten)]
         placing: Placing,
     },
-    /// A key that was wrapped with a transport key's public half (CKM_RSA_AES_KEY_WRAP).
+    /// A key that was wrapped with the public key of a transport key pair (CKM_RSA_AES_KEY_WRAP).
     #[command(
         override_usage = "strongroom key import wrapped <FILE> --transport <KEY> --key-type-class <CLASS> [OPTIONS]"
     )]
@@ -108,7 +108,7 @@ pub enum Command {
         /// The transport key, by its label or id.
         #[arg(long, value_name = "KEY")]
         transport: String,
-        /// What the key is.
+        /// The type and class of the wrapped key.
         #[arg(long, value_enum, value_name = "CLASS")]
         key_type_class: KeyTypeClass,
         #[command(flatten)]
@@ -162,7 +162,8 @@ impl Row {
         }
     }
 
-    /// The row in JSON. `noun` is the field for its source: `file` or `object`. `with_dates`: some row has a certificate.
+    /// Converts the row to JSON. `noun` is the field name for its source: `file` or `object`. `with_dates` is set if
+    /// any row has a certificate.
     fn json_row(self, noun: &str, with_dates: bool) -> Json {
         let Row { source, outcome, label, objects, key_id, dates, .. } = self;
         let mut row =
@@ -175,7 +176,7 @@ impl Row {
     }
 }
 
-/// Replaces each folder by its files with these extensions, in the order of their names.
+/// Expands each directory to its files with these extensions, sorted by name.
 fn walked(paths: &[PathBuf], extensions: &[&str]) -> Result<Vec<PathBuf>, Failure> {
     let mut files = Vec::new();
     for path in paths {
@@ -220,7 +221,7 @@ fn hopeless(error: Error) -> bool {
     )
 }
 
-/// Imports each file on its own, and reports on each.
+/// Imports each file independently, and reports the result for each.
 pub fn files(
     context: &mut Context,
     paths: &[PathBuf],
@@ -235,7 +236,7 @@ pub fn files(
     })
 }
 
-/// Imports each named source on its own, and reports on each. `noun` says what a source is.
+/// Imports each named source independently, and reports the result for each. `noun` is what messages call a source.
 fn each<T>(
     context: &mut Context,
     noun: &str,
@@ -286,7 +287,7 @@ fn each<T>(
 }
 
 fn answer(noun: &str, rows: Vec<Row>) -> Answer {
-    // Only now: the report on a failed file takes all earlier notices for its reasons.
+    // Print the notes only now: the error for a failed file would include all earlier notices as its causes.
     rows.iter().flat_map(|row| row.notes.clone()).for_each(notice);
     let finished: Vec<Json> = rows.iter().flat_map(|row| row.finished.clone()).collect();
     let with_dates = rows.iter().any(|row| row.dates.is_some());
@@ -295,7 +296,7 @@ fn answer(noun: &str, rows: Vec<Row>) -> Answer {
     if finished.is_empty() { answer } else { answer.with("finished_rotations", finished.into()) }
 }
 
-/// Warns of labels that several keys have now. Comes after the reports on failed imports.
+/// Warns about labels that are now duplicated. Call it after the failed imports have been reported.
 fn tell_namesakes(session: &Session, rows: &[Row]) -> Result<(), Failure> {
     let labels: BTreeSet<_> =
         rows.iter().filter(|row| row.outcome == IMPORTED).map(|row| &row.label).collect();

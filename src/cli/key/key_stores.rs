@@ -1,4 +1,5 @@
-//! What a key is to the user's key stores for AWS KMS, which a rotation has to know. `kms/store.rs` makes their objects.
+//! Checks whether a key belongs to one of the user's AWS KMS external key stores, which affects rotation.
+//! `kms/store.rs` creates the key stores' objects.
 
 use super::state;
 use crate::output::Failure;
@@ -12,7 +13,8 @@ use strongroom_model::object::attribute::{
 use strongroom_model::object::{Template, Value, text};
 use strongroom_model::token::Handle;
 
-/// Refuses a key by which KMS signs its requests: only `rotate-credentials` tells KMS of the new one.
+/// Rejects a key with which KMS signs its requests. Such a key must be changed with `rotate-credentials`, so that KMS
+/// can be given the new one.
 pub fn must_not_be_credentials(session: &Session, key: Handle) -> Result<(), Failure> {
     match store_of_credentials(session, key)? {
         None => Ok(()),
@@ -23,7 +25,8 @@ pub fn must_not_be_credentials(session: &Session, key: Handle) -> Result<(), Fai
     }
 }
 
-/// The key store whose valid credentials this key is. Only KMS knows them besides, so nothing else may change them.
+/// Returns the key store for which this key is a valid credential. It is shared with KMS, so nothing else may change
+/// it.
 fn store_of_credentials(session: &Session, key: Handle) -> Result<Option<String>, Failure> {
     let label = state::text(session, key, CKA_LABEL)?;
     let parts = label.strip_prefix("AWS KMS ").and_then(|parts| parts.rsplit_once(' '));
@@ -49,7 +52,8 @@ pub fn lists(session: &Session, key: Handle) -> Result<bool, Failure> {
     Ok(!own(session, entry)?.is_empty())
 }
 
-/// The matching objects that the user made. Anybody can show, share or give others that look the same.
+/// Finds the matching objects that the user created. Other users can publish, share or transfer objects that look the
+/// same.
 fn own(session: &Session, template: Template) -> Result<Vec<Handle>, Failure> {
     let mut own = Vec::new();
     for object in session.find(template)? {
@@ -62,7 +66,8 @@ fn own(session: &Session, template: Template) -> Result<Vec<Handle>, Failure> {
     Ok(own)
 }
 
-/// What the attributes say, for an older service. One that records no giver takes a gift for the user's own.
+/// Infers from the attributes whether the user created an object, for older services. If the service does not record
+/// the previous owner, a transferred object counts as the user's own.
 fn seems_own(session: &Session, object: Handle) -> Result<bool, Failure> {
     let user = session.logged_in()?.map(|user| user.name);
     let giver = state::text(session, object, CKA_STRONGROOM_GIVEN_BY).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! The life of a key: its versions and dates, and how it is suspended, resumed and deleted.
+//! Key lifecycle commands: versions, validity dates, suspension and deletion.
 
 use super::attributes;
 use super::find::{find_one, the_one};
@@ -38,7 +38,7 @@ pub enum Command {
         /// The key's label or its id.
         key: String,
     },
-    /// Let nobody use a key of yours for now, not even you, in any of its versions.
+    /// Suspend all versions of a key of yours: nobody can use it, not even you.
     Suspend {
         /// The key's label or its id.
         key: String,
@@ -70,14 +70,14 @@ pub enum Command {
         #[command(flatten)]
         only: Only,
     },
-    /// Delete a key of yours for good, with all its versions, out of the file and out of every process.
+    /// Permanently delete a key of yours, with all its versions, from the token file and from every process.
     Delete {
         /// The key's label or its id.
         key: String,
         /// Also the public keys of yours that belong to it; they could still verify.
         #[arg(long)]
         with_public: bool,
-        /// Which of the keys of that name [default: private or secret]; public for one without its other half.
+        /// The class of the key [default: private or secret]. Use public for a public key without a private key.
         #[arg(long, value_parser = attributes::class, conflicts_with = "with_public")]
         class: Option<u64>,
         /// Do not ask.
@@ -150,12 +150,12 @@ fn versions(session: &Session, key: &str) -> Outcome {
     Ok(Answer::rows("versions", rows))
 }
 
-/// All versions of a key, the first one first.
+/// Returns all versions of a key, oldest first.
 fn version_rows(session: &Session, key: Handle) -> Result<Vec<Version>, Failure> {
     let (mut rows, mut in_place) = (Vec::new(), false);
     for version in session.versions(key)? {
         let number = read(session, version, CKA_STRONGROOM_VERSION)?;
-        // An earlier version is still in its place, so this one waits for that.
+        // If an earlier version is still active, this one is pending.
         let waits = in_place;
         let is_retired = read(session, version, CKA_STRONGROOM_RETIRED)? == Value::Bool(true);
         in_place |= !is_retired;
@@ -189,7 +189,7 @@ fn suspend(session: &Session, key: &str, suspended: bool, only: Only) -> Outcome
     Ok(meant.with_versions(Answer::done(sentence, json!({ "key": key, "suspended": suspended }))))
 }
 
-/// The public keys of yours that belong to these keys.
+/// Returns the user's public keys that belong to these keys.
 fn public_halves(session: &Session, keys: &[Handle]) -> Result<Vec<Handle>, Failure> {
     let mut halves = Vec::new();
     for key in keys {
@@ -239,7 +239,7 @@ fn set_validity(
     Ok(meant.with_versions(Answer::done(sentence, json!({ "key": key, "from": from, "until": until }))))
 }
 
-/// Asks for a yes at the terminal; scripts give --yes instead.
+/// Asks for confirmation at the terminal. Scripts pass --yes instead.
 fn confirm(what: &str) -> Result<(), Failure> {
     if !ask::is_somebody_there() {
         return Err(Failure::new("Nothing was deleted: there is no terminal to ask.").next("give --yes."));
@@ -281,7 +281,7 @@ fn delete(session: &Session, key: &str, meant: &Meant, with_public: bool, yes: b
     Ok(after_active_version(&destroyed, &left).filter(|_| !is_public).into_iter().fold(answer, Answer::and))
 }
 
-/// What becomes of a key whose active version was deleted alone.
+/// Describes the state of a key after only its active version was deleted.
 fn after_active_version(destroyed: &[Version], left: &[Version]) -> Option<String> {
     let deleted = destroyed.iter().find(|row| !row.is_retired)?;
     match left.iter().find(|row| !row.is_retired) {

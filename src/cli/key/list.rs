@@ -30,7 +30,7 @@ pub struct Row {
     /// Not in `key info`, which says it more exactly.
     #[serde(rename = "type", skip_serializing_if = "str::is_empty")]
     pub kind: &'static str,
-    /// Who gave the key to its owner. Not there if nobody gave any of these keys.
+    /// The user who transferred the key to its owner. Omitted if none of the listed keys was transferred.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub given_by: Option<String>,
     /// The type with its curve, size or parameter set.
@@ -40,7 +40,7 @@ pub struct Row {
     pub key_id: Option<String>,
 }
 
-/// The attributes that a [`Row`] is made of. The state's attributes begin at [`STATES`], and CKA_ID comes last.
+/// The attributes from which a [`Row`] is built. The state attributes begin at [`STATE_INDEX`], and CKA_ID comes last.
 const DESCRIBED: [AttributeType; 18] = [
     CKA_LABEL,
     CKA_CLASS,
@@ -65,7 +65,7 @@ const STATES: usize = 5;
 const KEY_TYPE: usize = STATES + STATE.len();
 const GIVEN_BY: usize = KEY_TYPE + 1;
 
-/// One of the attributes in [`DESCRIBED`].
+/// Looks up the value of one of the [`ROW_ATTRIBUTES`].
 fn value(values: &[Result<Value, Error>], kind: AttributeType) -> Option<&Value> {
     values.get(DESCRIBED.iter().position(|described| *described == kind)?)?.as_ref().ok()
 }
@@ -83,7 +83,8 @@ fn live_version(values: &[Result<Value, Error>]) -> Option<(&[u8], u64)> {
 struct ActiveVersions(HashMap<Vec<u8>, u64>);
 
 impl ActiveVersions {
-    /// For these keys. `is_complete`: all their versions are among them, so nothing has to be looked up.
+    /// Computes the active versions of these keys. If `is_complete`, `keys` contains all their versions, so no lookup
+    /// is needed.
     fn of(session: &Session, keys: &[Answers], is_complete: bool) -> Result<ActiveVersions, Failure> {
         let mut active = ActiveVersions::default();
         let later_versions =
@@ -153,7 +154,8 @@ fn row(values: &[Result<Value, Error>], today: [u8; 8], active: &ActiveVersions)
     }
 }
 
-/// Gives names to keys without a label, which Java makes, and warns of private keys that Java does not show.
+/// Fills in display names for unlabelled keys, which Java creates, and warns about private keys that Java does not
+/// show.
 fn name_unlabelled(session: &Session, rows: &mut [(Row, Vec<u8>)]) -> Result<(), Failure> {
     if rows.iter().all(|(row, _)| !row.label.is_empty()) {
         return Ok(());
@@ -180,10 +182,10 @@ fn name_unlabelled(session: &Session, rows: &mut [(Row, Vec<u8>)]) -> Result<(),
     Ok(())
 }
 
-/// The most keys that are listed at a terminal, where nobody reads more. A pipe and `--json` get all.
+/// The maximum number of objects listed at a terminal. A pipe and `--json` get all of them.
 const PAGE: usize = 10_000;
 
-/// `search` is a part of the label.
+/// Lists the keys. `search` is a substring of the label.
 pub fn list(
     session: &Session,
     filter: &[attributes::Assignment],
@@ -232,7 +234,7 @@ pub fn list(
 /// of the full table, so a pipe keeps getting that.
 fn condensed(rows: Vec<Row>) -> Vec<Row> {
     let (private, public) = (CLASSES[0].0, CLASSES[2].0);
-    // Halves that differ in one of these are shown apart.
+    // A private and a public key are merged into one row only if all these fields match.
     let mut halves: HashMap<_, Vec<usize>> = HashMap::new();
     for (index, row) in rows.iter().enumerate() {
         let shared = (&row.label, &row.key_id, &row.algorithm, &row.owner, row.state);

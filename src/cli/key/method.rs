@@ -1,4 +1,4 @@
-//! The methods by which keys are wrapped and unwrapped, named as CloudHSM's command names them.
+//! Key wrapping methods, named as in the CloudHSM CLI.
 
 use super::names::argument;
 use crate::mechanism::named;
@@ -48,12 +48,12 @@ pub struct Hashes {
     /// RSA: the hash of OAEP.
     #[arg(long, alias = "hash-function", value_name = "NAME", default_value = "sha256", value_parser = hash)]
     pub hash: Hash,
-    /// RSA: the hash of its mask [default: the same].
+    /// RSA: the hash for MGF1 [default: the same as for OAEP].
     #[arg(long, value_name = "NAME", value_parser = hash)]
     pub mgf: Option<Hash>,
 }
 
-/// The failure for keys whose attributes forbid the work; it names the attribute to change.
+/// Builds the error for a key whose attributes forbid the operation. It names the attribute responsible.
 pub fn not_allowed(error: Error, key: &str, other: &str, work: &str) -> Failure {
     let code = error.name();
     match error {

@@ -1,5 +1,5 @@
-//! Names for keys without a label, and for those whose label nobody can type. Java gives its keys only a CKA_ID, and puts
-//! the label on the certificate beside them. Programs in Go may end a label in zero bytes.
+//! Display names for keys whose label is missing or cannot be typed. Java gives its keys only a CKA_ID, and puts the
+//! label on the matching certificate. Go programs may pad a label with zero bytes.
 
 use crate::output::{Failure, quoted};
 use cryptoki_sys::*;
@@ -31,7 +31,8 @@ fn printable(id: &[u8]) -> Option<&str> {
     std::str::from_utf8(id).ok().filter(|text| !text.is_empty() && !text.chars().any(char::is_control))
 }
 
-/// The label of a certificate with the same CKA_ID, else the CKA_ID if it is text, else nothing.
+/// Returns the display name of an unlabelled key: the label of a certificate with the same CKA_ID, else the CKA_ID if
+/// it is text, else an empty string.
 pub fn of_unlabelled(session: &Session, key: Handle) -> Result<String, Failure> {
     let id = bytes(session, key, CKA_ID);
     if id.is_empty() {
@@ -72,12 +73,13 @@ fn of_id(session: &Session, id: Vec<u8>, classes: &[u64]) -> Result<Vec<Handle>,
     Ok(found)
 }
 
-/// A label as tables show it. In advice a leading dash is escaped as well, so that it does not start an option.
+/// Escapes a label as tables do. A leading dash is escaped too, so that it is not read as an option in a suggested
+/// command.
 fn escaped(label: &str) -> String {
     format!("{}{}", if label.starts_with('-') { "\\" } else { "" }, error::printable(label))
 }
 
-/// A key's name as one word of a command line, for advice.
+/// Quotes a key name as one shell argument, for a suggested command.
 pub fn argument(name: &str) -> String {
     quoted(Path::new(&escaped(name)))
 }
@@ -121,7 +123,7 @@ impl Certificates {
             let [Ok(Value::Bytes(id)), label] = &values[..] else { continue };
             let label = label.as_ref().ok().and_then(Value::bytes).unwrap_or_default();
             let known: &mut String = labels.entry(id.clone()).or_default();
-            // A certificate that is stored as upcoming or expired names its key only if there is no other.
+            // An expired or not yet valid certificate names its key only if there is no other.
             let is_set_aside = without_period_suffix(known) != known.as_str();
             if known.is_empty() || (is_set_aside && !label.is_empty()) {
                 *known = String::from_utf8_lossy(label).into_owned();
@@ -135,7 +137,7 @@ impl Certificates {
         !id.is_empty() && self.0.contains_key(id)
     }
 
-    /// The same name that [`of_unlabelled`] gives.
+    /// Returns the same name as [`display_name`].
     pub fn name(&self, id: &[u8]) -> String {
         let label = self.0.get(id).filter(|label| !id.is_empty() && !label.is_empty());
         label.cloned().unwrap_or_else(|| printable(id).unwrap_or_default().to_owned())

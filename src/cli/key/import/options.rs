@@ -22,13 +22,13 @@ impl From<Encoding> for read::Encoding {
     }
 }
 
-/// Where the password of a file of keys comes from.
+/// The source of the password for encrypted key files.
 #[derive(clap::Args)]
 pub struct KeyPassword {
-    /// A file with the password of the file of keys [or STRONGROOM_KEY_PASSWORD].
+    /// A file that contains the key file's password [or STRONGROOM_KEY_PASSWORD].
     #[arg(long, value_name = "FILE")]
     key_password_file: Option<PathBuf>,
-    /// An open file descriptor with the password of the file of keys.
+    /// An open file descriptor from which to read the key file's password.
     #[arg(long, value_name = "NUMBER", conflicts_with = "key_password_file", hide = cfg!(windows))]
     key_password_fd: Option<u32>,
 }

@@ -1,5 +1,5 @@
-//! `key import pkcs11`: copies keys and certificates from another token, through its own PKCS#11 library. A secret key
-//! whose value can be read is read. All other keys leave that token wrapped, under a key that is made here for this.
+//! `key import pkcs11`: copies keys and certificates from another token, through that token's PKCS#11 library. A secret
+//! key is read directly if its value is readable. All other keys are exported wrapped under a temporary key.
 
 mod module;
 
@@ -85,8 +85,8 @@ fn log_in<'a>(module: &'a Module, (slot, label): &(CK_SLOT_ID, String)) -> Resul
     })
 }
 
-/// All keys and certificates of the token, each with a name for people. Keys come first, so that certificates find
-/// theirs.
+/// Lists all keys and certificates of the token, each with a display name. Keys come first, so that certificates can be
+/// matched to them.
 fn originals(session: &Session<'_>) -> Result<Vec<(String, Original)>, Failure> {
     let mut originals = Vec::new();
     for (class, _) in CLASSES {
@@ -110,7 +110,8 @@ impl Original {
         format!("{word} {}", self.label)
     }
 
-    /// The refusal for a key that cannot leave its token. A key that was not generated there came from a file.
+    /// Builds the error for a key that cannot be exported. If the key was not generated on that token, the advice is to
+    /// import its original file.
     fn stays(&self, session: &Session<'_>, why: &str) -> Refused {
         let value = |kind| session.attribute(self.handle, kind).ok().flatten();
         if value(CKA_LOCAL).is_none_or(|local| local[..] != [CK_FALSE]) {
@@ -142,7 +143,7 @@ impl Original {
         Some((CKA_EC_POINT, Value::Bytes(value(half, CKA_EC_POINT).filter(|point| !point.is_empty())?)))
     }
 
-    /// The result for a private key that cannot leave its token, if it has been imported here from its file.
+    /// Returns the result for a non-extractable private key if it has already been imported from its original file.
     fn imported_from_file(&self, session: &Session<'_>, own: &OwnSession) -> Option<Placed> {
         if self.class != CKO_PRIVATE_KEY {
             return None;
@@ -153,7 +154,7 @@ impl Original {
         Some(Placed { label, id: key.bytes(CKA_ID), present: true, ..Placed::default() })
     }
 
-    /// Gets the key wrapped, and unwraps it here: for a key whose value cannot be read.
+    /// Exports a key whose value is unreadable: the source token wraps it, and it is unwrapped in this process.
     fn unwrapped(&self, session: &Session<'_>) -> Result<Secret, Refused> {
         let extractable = session.attribute(self.handle, CKA_EXTRACTABLE)?;
         if extractable.is_some_and(|value| value[..] == [CK_FALSE]) {
@@ -215,7 +216,7 @@ impl Pkcs11 {
             return Err(Failure::new(format!("The token {} holds no key and no certificate.", token.1))
                 .next("name another with --from-token, if there is one."));
         }
-        // A migration takes several runs, so what an earlier run imported is no error.
+        // A migration takes several runs, so objects that an earlier run imported are not an error.
         let placing = Placing { skip_existing: true, ..self.placing.clone() };
         let import = if self.dry_run { place::preview } else { place::place };
         each(context, "object", &originals, &placing, self.dry_run, |original, own| {

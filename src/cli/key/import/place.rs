@@ -1,5 +1,5 @@
-//! Makes token objects from what a file holds: all are checked, compared with those in the token, and then made
-//! together or not at all.
+//! Plans and performs the import of one file. Its items are validated and compared with the token's objects, and the
+//! new objects are then created atomically.
 
 mod renewal;
 mod secret;
@@ -24,7 +24,7 @@ use strongroom_model::object::{Template, Value, text};
 use strongroom_model::token::Handle;
 use x509_parser::parse_x509_certificate;
 
-/// How imported keys are to be.
+/// Options for the imported keys.
 #[derive(Clone, clap::Args)]
 pub struct Placing {
     /// The key's label [default: the name that comes with the key, else the file's name].
@@ -33,7 +33,8 @@ pub struct Placing {
     /// CKA_ID in hex [default: the one that comes with the key, else SHA-1 of the public key].
     #[arg(long, value_name = "HEX", value_parser = hex)]
     pub id: Option<Bytes>,
-    /// Attributes of the private or secret key, such as extractable=true; of a public key that comes alone, its own.
+    /// Attributes of the private or secret key, such as extractable=true. If only a public key is imported, they apply
+    /// to it.
     #[arg(long, num_args = 1.., value_name = "NAME=VALUE", value_parser = assignment)]
     pub attributes: Vec<Assignment>,
     /// Users (CU) who may use the key.
@@ -42,7 +43,7 @@ pub struct Placing {
     /// Keep the certificate that a renewed one would replace: one of the same key and subject.
     #[arg(long)]
     pub beside: bool,
-    /// Leave out what the token has already, without an error.
+    /// Skip what the token already has, without an error.
     #[arg(long)]
     pub skip_existing: bool,
 }
@@ -53,7 +54,7 @@ fn pss() -> Value {
     Value::Mechanisms(mechanism::all().filter(is_pss).map(|row| row.id).collect())
 }
 
-/// Why something is not imported: its source is unfit, it may not leave its token, or this token refuses it.
+/// Why an import failed: the source is invalid, the key is not extractable, or this token rejects it.
 pub enum Refused {
     Source(Failure),
     NotExtractable(Failure),
@@ -77,28 +78,28 @@ impl From<Error> for Refused {
 pub struct Placed {
     pub label: String,
     pub id: Vec<u8>,
-    /// What was made: `private RSA-3072`, `certificate`.
+    /// Descriptions of the created objects: `private RSA-3072`, `certificate`.
     pub made: Vec<String>,
-    /// All of it was in the token before.
+    /// Whether everything was already in the token.
     pub present: bool,
     /// When its first certificate becomes valid and when it expires, as RFC 3339.
     pub dates: Option<[String; 2]>,
     pub finished: Vec<FinishedRotation>,
-    /// Sentences for people.
+    /// Notices for the user.
     pub notes: Vec<String>,
 }
 
-/// Collects the objects to make from one source.
+/// Collects the objects to create from one source.
 struct Placer<'a> {
     session: &'a Session,
     placing: &'a Placing,
-    /// The label for objects without a name of their own: the name of their file or token.
+    /// The label for unnamed objects: the name of their file or token.
     fallback: &'a str,
     new: Vec<Template>,
-    /// What was looked for and is not in the token: nobody else may bring it before this does.
+    /// Searches that found nothing. Creation requires that they still find nothing, which detects concurrent imports.
     absent: Vec<Template>,
     made: Vec<String>,
-    /// Public keys that were dealt with: their info, label and id.
+    /// Public keys processed so far: SubjectPublicKeyInfo, label and id.
     done: Vec<(Vec<u8>, String, Vec<u8>)>,
     /// Labels of private and secret keys that were in the token before.
     present: Vec<String>,
@@ -119,7 +120,7 @@ struct Placer<'a> {
     notes: Vec<String>,
 }
 
-/// The object that stands for its source in the result.
+/// The object that represents its source in the result.
 struct Reported {
     label: String,
     id: Vec<u8>,
@@ -127,7 +128,7 @@ struct Reported {
     dates: Option<[String; 2]>,
 }
 
-/// The template for the token's objects of a class with these attributes.
+/// Builds a search template for token objects of a class with these attributes.
 fn like(class: u64, terms: &[Assignment]) -> Template {
     [terms, &[(CKA_CLASS, Value::Ulong(class)), (CKA_TOKEN, Value::Bool(true))]].concat()
 }
@@ -170,8 +171,8 @@ impl<'a> Placer<'a> {
         self.reported.get_or_insert_with(|| Reported { label: label.into(), id: id.to_vec(), dates });
     }
 
-    /// The label of an object of the token with these attributes. If there is none, none may come before this import
-    /// makes its own.
+    /// Returns the label of a token object with these attributes. If there is none, records its absence as a
+    /// precondition of the import.
     fn there(&mut self, class: u64, terms: &[Assignment]) -> Result<Option<String>, Failure> {
         match stored(self.session, class, terms)?.first() {
             Some(there) => Ok(Some(label_of(self.session, *there))),
@@ -192,7 +193,8 @@ impl<'a> Placer<'a> {
             .into()
     }
 
-    /// This label, with a number if another key of the same source has it: two keys of one name are found by neither.
+    /// Appends a number to the label if another key from the same source has it, because duplicate labels are
+    /// ambiguous.
     fn unused(&self, label: String) -> String {
         let is_free = |label: &String| self.done.iter().all(|(_, used, _)| used != label);
         let numbered = (2..).map(|number| format!("{label}-{number}"));
@@ -240,7 +242,7 @@ impl<'a> Placer<'a> {
         let (id, mut label) = (self.id(&half)?, self.unused(self.label(name)));
         match self.there(CKO_PRIVATE_KEY, std::slice::from_ref(&half.term))? {
             Some(there) => {
-                // Its certificate is called as it is.
+                // The certificate gets the label of the existing key.
                 if self.placing.label.is_none() {
                     label.clone_from(&there);
                 }
@@ -278,8 +280,8 @@ impl<'a> Placer<'a> {
         Ok(())
     }
 
-    /// Plans to give a certificate that is there already the CKA_ID of its key: another program may have given it
-    /// another one.
+    /// Plans to set the CKA_ID of an existing certificate to that of its key. Another program may have stored it with a
+    /// different one.
     fn join_key(&mut self, terms: &[Assignment], id: &[u8]) -> Result<(), Failure> {
         for there in stored(self.session, CKO_CERTIFICATE, terms)? {
             if (Seen { session: self.session, key: there }).bytes(CKA_ID) != id {
@@ -393,8 +395,8 @@ fn has_no_private_or_secret_key(items: &[Item]) -> bool {
 }
 
 impl Placer<'_> {
-    /// Decides what to make of the items, and changes nothing. Keys go first, because certificates take their label
-    /// and id from them.
+    /// Decides which objects to create, without changing the token. Keys go first, because certificates take their
+    /// label and id from them.
     fn plan(&mut self, items: &[Item]) -> Result<(), Failure> {
         let pss_only = [(CKA_ALLOWED_MECHANISMS, pss())];
         for item in items {
@@ -430,7 +432,7 @@ impl Placer<'_> {
         Ok(())
     }
 
-    /// The result of carrying out the plan. Fails if all is there already, unless that is allowed.
+    /// Returns the result that the plan will have. Fails if everything already exists, unless --skip-existing is set.
     fn result(&self) -> Result<Placed, Failure> {
         let reported = self.reported.as_ref();
         let named = reported.map(|reported| (reported.label.clone(), reported.id.clone()));
@@ -461,8 +463,8 @@ impl Placer<'_> {
     }
 }
 
-/// What [`place`] would return, without storing anything. The token checks the objects as session objects, which are
-/// destroyed at once.
+/// Returns what [`import_items`] would, without storing anything. The token validates the objects as session objects,
+/// which are destroyed at once.
 #[cfg(unix)]
 pub fn preview(
     session: &Session,
@@ -483,7 +485,7 @@ pub fn preview(
     Ok(placed)
 }
 
-/// Makes objects of all that a file holds, or of nothing.
+/// Imports all items of a file atomically.
 pub fn place(
     session: &Session,
     placing: &Placing,
@@ -501,13 +503,13 @@ pub fn place(
     }
     let Placer { new, absent, renewals, .. } = placer;
     if !new.is_empty() && session.create(new, absent).map_err(creation_failure)?.is_none() {
-        // Another import brought some of it meanwhile. Then that is there already.
+        // A concurrent import created some of the objects. Plan again, so that they count as existing.
         return place(session, placing, items, fallback);
     }
     for renewal in &renewals {
         placed.finished.extend(renewal.apply(session, &mut placed.notes)?);
     }
-    // A finished rotation gives the certificate other names.
+    // Finishing a rotation changes the certificate's label and CKA_ID.
     if let Some((der, _)) = certificates(items).next()
         && has_no_private_or_secret_key(items)
         && !placed.finished.is_empty()
@@ -518,15 +520,15 @@ pub fn place(
     Ok(placed)
 }
 
-/// What was found out about an unwrapped key while it was a session object, and what is still to be made.
+/// The import plan for a wrapped key, derived from a temporary session copy of it.
 pub struct Settled {
     pub label: String,
     pub id: Option<Vec<u8>>,
     pub said: String,
     pub present: bool,
-    /// If it is not present: by what it would be found if another import brought it.
+    /// Search templates that would detect a concurrent import of the same key.
     pub absent: Vec<Template>,
-    /// The template for its public half, if the token does not have that yet.
+    /// The template for its public key, if the token does not have that yet.
     pub public: Option<Template>,
 }
 

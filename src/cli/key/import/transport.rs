@@ -1,4 +1,4 @@
-//! The transport key of `key import wrapped`: whether it may be used, and its deletion afterwards.
+//! Validates the transport key of `key import wrapped`, and deletes it after use.
 
 use crate::key::attributes;
 use crate::key::find::find_one;
@@ -9,7 +9,7 @@ use strongroom_client::admin::Session;
 use strongroom_model::object::Value;
 use strongroom_model::token::Handle;
 
-/// The private half of a transport key. Refuses one whose last day has passed.
+/// Finds the private transport key. Fails if it has expired.
 pub fn usable(session: &Session, name: &str) -> Result<Handle, Failure> {
     let key = find_one(session, name, &[CKO_PRIVATE_KEY])?;
     let values = session.attributes(key, [CKA_END_DATE])?;
@@ -24,8 +24,8 @@ pub fn usable(session: &Session, name: &str) -> Result<Handle, Failure> {
     }
 }
 
-/// Checks that --delete-transport would delete a transport key and no other. A key from `key transport create` can
-/// only unwrap, and has a last day.
+/// Checks that --delete-transport would delete only a transport key. A key from `key transport create` can only unwrap,
+/// and has an end date.
 pub fn must_be_one(session: &Session, key: Handle, name: &str) -> Result<(), Failure> {
     let kinds = [CKA_UNWRAP, CKA_END_DATE, CKA_DECRYPT, CKA_SIGN, CKA_SIGN_RECOVER, CKA_DERIVE];
     let values = session.attributes(key, kinds)?;
@@ -40,7 +40,7 @@ pub fn must_be_one(session: &Session, key: Handle, name: &str) -> Result<(), Fai
     }
 }
 
-/// Deletes both halves of a transport key after its use.
+/// Deletes the transport key pair after use.
 pub fn delete(session: &Session, private: Handle) -> Result<(), Failure> {
     let mut halves = session.public_halves(private)?;
     halves.push(private);

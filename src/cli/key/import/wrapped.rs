@@ -13,7 +13,7 @@ use strongroom_client::admin::Session;
 use strongroom_model::object::{Template, Value, text};
 use strongroom_model::token::Handle;
 
-/// What a wrapped key is, as CloudHSM's command calls it.
+/// The type and class of a wrapped key, named as in the CloudHSM CLI.
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum KeyTypeClass {
     Aes,
@@ -43,7 +43,7 @@ pub struct Wrapped<'a> {
     pub kind: KeyTypeClass,
     pub hashes: &'a Hashes,
     pub unwrapping: Handle,
-    /// The name by which the user called the unwrapping key.
+    /// The name of the unwrapping key, as the user typed it.
     pub name: &'a str,
     pub blob: &'a [u8],
     pub placing: &'a Placing,
@@ -83,8 +83,8 @@ impl Wrapped<'_> {
         template
     }
 
-    /// Unwraps the key into the token's file. It is unwrapped twice: first as a session object, to find out what it
-    /// is, because its CKA_ID follows from that.
+    /// Unwraps the key into a token object. It is first unwrapped as a session object and inspected, because its CKA_ID
+    /// depends on the key.
     pub fn import(&self, session: &Session, label: &str) -> Outcome {
         let seen = self.open(session, self.kind.terms().to_vec(), &[])?.ok_or(Error::GeneralError)?;
         let found = final_place(session, self.placing, seen, label);
@@ -95,7 +95,7 @@ impl Wrapped<'_> {
         let outcome = match found.present {
             true => "is there already",
             false => {
-                // Another import may have brought the same key meanwhile. Then it is there already.
+                // A concurrent import may have created the same key. Start again, so that it counts as existing.
                 if self.open(session, self.template(base), &found.absent)?.is_none() {
                     return self.import(session, label);
                 }

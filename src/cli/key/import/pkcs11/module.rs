@@ -1,5 +1,5 @@
-//! Another PKCS#11 library, loaded into this process, with the few calls that `key import pkcs11` needs. Its sessions
-//! are read-only, so nothing that lasts changes on the other token. This is the command's only file with `unsafe`.
+//! Loads a third-party PKCS#11 library and wraps the few calls that `key import pkcs11` needs. Sessions are read-only,
+//! so the source token's persistent objects are not changed. This file needs `unsafe` for those calls.
 
 #![allow(unsafe_code)]
 
@@ -11,7 +11,7 @@ use std::ptr::{from_ref, null_mut};
 use strongroom_crypto::Secret;
 use strongroom_token::store::real_path;
 
-/// A call that returned something else than CKR_OK.
+/// A call that did not return CKR_OK.
 pub struct Refusal {
     call: &'static str,
     pub code: CK_RV,
@@ -29,7 +29,7 @@ impl From<Refusal> for Failure {
 
 type Answer<T> = Result<T, Refusal>;
 
-/// Finalized and unloaded when dropped.
+/// A loaded PKCS#11 library. It is finalized and unloaded when dropped.
 pub struct Module {
     functions: CK_FUNCTION_LIST,
     _library: Pkcs11,
@@ -51,7 +51,7 @@ fn attribute<T: ?Sized>(kind: CK_ATTRIBUTE_TYPE, value: &T) -> CK_ATTRIBUTE {
     CK_ATTRIBUTE { type_: kind, pValue: place, ulValueLen: length }
 }
 
-/// A text of fixed length, filled with spaces.
+/// Converts a fixed-length, space-padded string.
 fn text(padded: &[u8]) -> String {
     String::from_utf8_lossy(padded).trim_end_matches([' ', '\0']).into()
 }
@@ -60,9 +60,9 @@ impl Module {
     pub fn load(path: &Path) -> Result<Module, Failure> {
         let said = path.display();
         let next = "name the other token's PKCS#11 library, such as /usr/lib/softhsm/libsofthsm2.so.";
-        // The linker looks for a name without a folder in the system's folders only.
+        // The dynamic linker searches only the system directories for a bare file name.
         let place = real_path(path).unwrap_or_else(|_| path.into());
-        // SAFETY: what a library does when it is loaded is its own affair; whoever named it wants it here.
+        // SAFETY: loading runs the library's initialisers, which we cannot check. The user explicitly asked to load it.
         let library = unsafe { Pkcs11::new(&place) }
             .map_err(|e| Failure::new(format!("{said} cannot be loaded.")).because(e).next(next))?;
         let mut list = null_mut();
@@ -161,7 +161,7 @@ impl Session<'_> {
         Ok(Some(value))
     }
 
-    /// AES key wrap with padding (RFC 5649), under the number that the library knows.
+    /// Selects the mechanism under which this library offers AES key wrap with padding (RFC 5649).
     fn key_wrap(&self) -> Answer<CK_MECHANISM> {
         let wraps = |mechanism: &CK_MECHANISM_TYPE| {
             let mut info = CK_MECHANISM_INFO::default();

@@ -1,8 +1,8 @@
-//! What an imported certificate means for the other certificates of its key, and for a rotation of that key.
+//! Certificate renewal on import: how a new certificate affects the key's other certificates and a pending rotation.
 //!
-//! A certificate for the same key and subject is a renewal, and replaces the old one. One that is expired or not yet
-//! valid replaces no valid one. It is stored under a label of its own, so that programs that search by label, and Java's
-//! alias, stay with the valid one. Importing it again when it is valid puts it into service.
+//! A certificate for the same key and subject is a renewal, and replaces the old one. An expired or not yet valid
+//! certificate never replaces a valid one. It is stored under a separate label, so that searches by label, and Java's
+//! alias, still find the valid one. Importing it again once it is valid activates it.
 
 use super::{label_of, stored};
 use crate::certificate::expiry::can_replace;
@@ -51,9 +51,9 @@ pub struct Renewal {
     kept: Vec<Handle>,
     /// The label of a certificate with the same key and subject, without the suffix of one that is not valid.
     pub inherited_label: Option<String>,
-    /// The label of its key, if its subject is a default one, which names that label.
+    /// The label of its key, if the certificate has a default subject, which contains that label.
     pub key_label: Option<String>,
-    /// It is no CA certificate, and its key has one with the same subject, which stays.
+    /// Whether this is a non-CA certificate whose key has a CA certificate with the same subject. That one is kept.
     is_beside_ca: bool,
     /// A valid certificate with the same key and subject is imported with it.
     has_valid_in_file: bool,
@@ -94,7 +94,7 @@ impl Renewal {
                 continue;
             }
             let old = parse_x509_certificate(&value).ok().map(|(_, old)| old);
-            // Default subjects stand for the key, whichever host they name.
+            // A default subject identifies the key, whichever host name it contains.
             let has_same_label = |old: &X509Certificate<'_>| {
                 plan.key_label.is_some()
                     && !is_ca(&value)
@@ -128,7 +128,8 @@ impl Renewal {
         self.period == Period::Valid && self.present.is_some_and(has_suffix)
     }
 
-    /// An older service finishes a rotation with any certificate, and that cannot be undone.
+    /// Fails if the service is too old to check certificate dates. It would finish the rotation with an invalid
+    /// certificate, which cannot be undone.
     fn check_service(&self, session: &Session) -> Result<(), Failure> {
         if self.period == Period::Valid || self.rotation.is_none() || self.present.is_some() {
             return Ok(());
@@ -150,7 +151,7 @@ impl Renewal {
         }
     }
 
-    /// Decides the label: the wanted one, unless programs would then find this certificate in place of a valid one.
+    /// Chooses the label: the requested one, unless programs would then find this certificate instead of a valid one.
     pub fn choose_label(&mut self, session: &Session, wanted: String) -> String {
         let is_valid_namesake = |other: &Handle| {
             label_of(session, *other) == wanted
@@ -171,13 +172,13 @@ impl Renewal {
         self.label.clone()
     }
 
-    /// Whether the token has the certificate already, and importing it again puts it into service.
+    /// Whether the certificate is already stored, and importing it again activates it.
     pub fn activates_stored(&self, session: &Session) -> bool {
         let finishes = self.present.is_some() && self.period == Period::Valid && self.rotation.is_some();
         finishes || self.is_set_aside(session)
     }
 
-    /// Carries the plan out once the certificate is stored, and adds to `notes` what people need to know.
+    /// Applies the plan after the certificate is stored, and appends notices for the user to `notes`.
     pub fn apply(
         &self,
         session: &Session,
@@ -322,7 +323,7 @@ fn is_valid_for(der: &[u8], (new_der, new): (&[u8], &X509Certificate<'_>)) -> bo
         && can_replace(der, new_der)
 }
 
-/// Whether a certificate has a label by which programs look for it.
+/// Whether a certificate has its regular label, without a suffix for being expired or not yet valid.
 fn is_in_service(session: &Session, certificate: Handle) -> bool {
     let label = label_of(session, certificate);
     without_period_suffix(&label) == label
@@ -332,7 +333,7 @@ fn is_retired(session: &Session, key: Handle) -> Result<bool, Failure> {
     Ok(state::read(session, key, CKA_STRONGROOM_RETIRED)? == Value::Bool(true))
 }
 
-/// The user's own rotation that waits for this certificate.
+/// Finds the user's pending rotation that this certificate would finish.
 fn rotation_of(session: &Session, certificate: &X509Certificate<'_>) -> Result<Option<Rotation>, Failure> {
     let info = certificate.public_key().raw;
     let unindexed = || (CKA_PUBLIC_KEY_INFO, Value::Bytes(info.to_vec()));

@@ -33,8 +33,8 @@ impl Placer<'_> {
         Ok(())
     }
 
-    /// The label of this key in the token, if it is there. Fails if a different key of the same length has its label,
-    /// unless the new key has a CKA_ID that tells them apart.
+    /// Returns the label of this key if the token already has it. Fails if a different key of the same length has the
+    /// label, unless the new key has a CKA_ID that distinguishes them.
     fn existing_secret(
         &mut self,
         label: &str,
@@ -65,7 +65,7 @@ impl Placer<'_> {
                 .push(format!("{label} has no check value, so only its label and length were compared."));
             return Ok(Some(label.into()));
         } else if other == check_value {
-            // Another import brought it between the two searches.
+            // A concurrent import created it between the two searches.
             return Ok(Some(label.into()));
         }
         Err(Failure::new(format!("A different key is called {label}; nothing was imported."))
