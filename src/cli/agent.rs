@@ -1,4 +1,4 @@
-//! `strongroom agent`: the service that keeps this host's token in step with the other members.
+//! `strongroom agent`: the daemon that replicates this host's token to and from the other cluster members.
 
 mod metrics;
 
@@ -17,9 +17,9 @@ use strongroom_replication as sync;
 use strongroom_server::supervision::STAYS_DOWN;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Keep this host's token in step with the other members, until SIGTERM.
+/// Replicate this host's token with the other members, until SIGTERM.
 ///
-/// Runs in the foreground, as a service manager wants it, and says when it is ready (sd_notify).
+/// Runs in the foreground and reports readiness to the service manager (sd_notify).
 #[derive(clap::Args)]
 pub struct Agent {
     #[command(flatten)]
@@ -27,7 +27,7 @@ pub struct Agent {
     /// Print a unit file for systemd instead. The unit keeps the other options.
     #[arg(long)]
     print_unit: bool,
-    /// While another agent does so already, wait until it ends.
+    /// If another agent is already running, wait and take over when it exits.
     #[arg(long)]
     standby: bool,
     #[command(flatten)]
@@ -76,8 +76,8 @@ struct Service {
 }
 
 impl Service {
-    /// Sends a status line to the service manager, and with the first one that the service is ready. Programs can
-    /// use the token while the agent is cut off or still reads records, so any first state counts as ready.
+    /// Sends a status line to the service manager; the first call also reports readiness. Programs can use the token
+    /// while the agent is partitioned or catching up, so any first state counts as ready.
     fn tell(&self, now: u8, words: &str) {
         let mut states = vec![sd_notify::NotifyState::Status(words)];
         if self.told.swap(now, Ordering::Relaxed) == UNKNOWN {
@@ -105,7 +105,7 @@ impl sync::Agent for Service {
 
     fn waits(&self, why: &str) {
         output::say(&format!("strongroom agent: {why}"));
-        // An agent that waits works as intended: what the service manager starts after it need not wait, too.
+        // A waiting agent is healthy. Report readiness so that dependent units can start.
         let states = [sd_notify::NotifyState::Status(why), sd_notify::NotifyState::Ready];
         let _ = sd_notify::notify(&states);
     }
@@ -114,7 +114,7 @@ impl sync::Agent for Service {
         let (Ok(mut terminated), Ok(mut interrupted)) =
             (signal(SignalKind::terminate()), signal(SignalKind::interrupt()))
         else {
-            // Without handlers the signals end the process by themselves.
+            // Without handlers, the signals' default action terminates the process.
             return std::future::pending().await;
         };
         tokio::select! {
@@ -126,7 +126,8 @@ impl sync::Agent for Service {
 }
 
 impl Agent {
-    /// The unit names this host's configuration and slot: a service does not find them by itself.
+    /// Renders the systemd unit. It names the configuration and slot explicitly, because a service would not find them
+    /// by default.
     fn unit(&self, context: &mut Context) -> Result<String, Failure> {
         let slot = context.slot()?;
         let command = UnitCommand::repeat(context, &["agent"], &self.typed)?;

@@ -1,15 +1,15 @@
-//! Questions to the person at the terminal.
+//! Interactive prompts on the terminal.
 
 use crate::output::tell;
 use std::fmt::Display;
 use std::io::{IsTerminal, Write, stderr, stdin};
 
-/// A person is at the terminal, and can answer.
+/// Returns whether standard input is a terminal, so that the user can be prompted.
 pub fn is_somebody_there() -> bool {
     stdin().is_terminal()
 }
 
-/// The answer, without spaces around it. Empty if there is none.
+/// Prompts for a line and returns it trimmed. Returns an empty string if nothing can be read.
 pub fn answer(question: impl Display) -> String {
     let mut answer = String::new();
     tell(question);
@@ -17,7 +17,7 @@ pub fn answer(question: impl Display) -> String {
     read.map(|_| answer.trim().to_owned()).unwrap_or_default()
 }
 
-/// Whether the person says yes. No answer is a no.
+/// Prompts for confirmation. Anything but `yes` or `y` counts as no.
 pub fn agrees(question: impl Display) -> bool {
     matches!(&*answer(question), "yes" | "y")
 }

@@ -1,5 +1,5 @@
-//! `strongroom audit`: the token's log of what was done. Reading the log needs an officer. Anyone who can open the
-//! token's file can verify the log, and anyone at all can verify an export.
+//! `strongroom audit`: reads, exports, verifies and prunes the audit log. Reading needs an officer. Anyone who can open
+//! the token's file can verify the log, and anyone can verify an export.
 
 use crate::Run;
 use crate::context::{self, Context, unusable};
@@ -20,7 +20,7 @@ use strongroom_token::audit::chain::{Findings, check_export};
 use strongroom_token::audit::{Entry, Event, Person, time};
 use strongroom_token::{Access, Filter, Named, Token};
 
-/// How often `follow` looks for new entries.
+/// How often `follow` polls for new entries.
 const LOOK: Duration = Duration::from_millis(250);
 
 fn events() -> Vec<PossibleValue> {
@@ -29,7 +29,8 @@ fn events() -> Vec<PossibleValue> {
 
 #[derive(clap::Args)]
 pub struct Wanted {
-    /// Not before, in UTC: today, yesterday, 2026-11-28, 2026-11-28T02:00:00Z, or how long ago: 30min, 12h, 7d.
+    /// Only entries from this time on, in UTC: today, yesterday, 2026-11-28, 2026-11-28T02:00:00Z, or how long ago:
+    /// 30min, 12h, 7d.
     #[arg(long)]
     since: Option<String>,
     /// Only this event. The names with CN_ are those of AWS CloudHSM.
@@ -67,7 +68,7 @@ pub enum Command {
         #[arg(long, default_value_t = 1)]
         from: u64,
     },
-    /// Check that the audit log is whole: it finds removed, altered, reordered and forged entries.
+    /// Verify the audit log: detects removed, altered, reordered and forged entries.
     Verify {
         /// An exported file [default: the token's own audit log].
         export: Option<PathBuf>,
@@ -78,7 +79,7 @@ pub enum Command {
         #[arg(long, value_name = "FILE", conflicts_with = "export")]
         against: Option<PathBuf>,
     },
-    /// Remove old entries that an export has, up to a checkpoint. Needs an officer.
+    /// Remove old entries that have been exported, up to a checkpoint. Needs an officer.
     Prune {
         /// Remove what is older than this: 2026-01-01T00:00:00Z, or 90d for ninety days ago.
         #[arg(long)]
@@ -91,7 +92,7 @@ pub enum Command {
     Key,
 }
 
-/// What `verify` found.
+/// The result of `audit verify`.
 #[derive(Serialize)]
 struct Verified {
     entries: u64,
@@ -149,7 +150,7 @@ fn public_key(token: &Token) -> Result<[u8; 32], Failure> {
     })
 }
 
-/// Reads a time. Days begin at midnight UTC, as every time in the audit log is in UTC.
+/// Parses an absolute or relative time. Days begin at midnight UTC, because the audit log uses UTC throughout.
 fn moment(text: &str) -> Result<SystemTime, Failure> {
     const DAY: Duration = Duration::from_secs(24 * 60 * 60);
     let (now, trimmed) = (SystemTime::now(), text.trim());
@@ -189,7 +190,7 @@ fn prune(context: &mut Context, before: &str, exported: &Path) -> Outcome {
     Ok(Answer::done(sentence, json!({ "removed": pruned.removed, "first": pruned.first })))
 }
 
-/// Logs in an officer, and reads the options.
+/// Logs in an officer and builds the entry filter from the options.
 fn filter(context: &mut Context, wanted: &Wanted) -> Result<(Filter, context::Person), Failure> {
     let since = wanted.since.as_deref().map(moment).transpose()?.map(time);
     let officer = context.officer(false)?;
@@ -199,7 +200,7 @@ fn filter(context: &mut Context, wanted: &Wanted) -> Result<(Filter, context::Pe
     Ok((Filter { since, event: wanted.event.clone(), user, object: wanted.object.clone() }, officer))
 }
 
-/// Somebody else who had the name that was asked for, if this entry is about such a one.
+/// Returns the ID of a different user with the requested name, if this entry mentions one.
 fn namesake(named: &Named, entry: &Entry) -> Option<String> {
     let same = |person: &&Person| person.name == named.name && !named.means(person);
     entry.people().find(same).map(|person| person.id.clone())
@@ -214,7 +215,7 @@ fn list(context: &mut Context, wanted: &Wanted, last: Option<usize>) -> Outcome 
     let (filter, officer) = filter(context, wanted)?;
     let (json, token) = (context.options.json, context.ready_token()?);
     let (mut kept, mut namesakes) = (VecDeque::new(), BTreeSet::new());
-    // Writes many lines at once. If the reader left (`| head`), the next write fails and ends the list.
+    // Output is buffered. If the pipe is closed (`| head`), the next write fails and ends the listing.
     let mut out = BufWriter::new(std::io::stdout().lock());
     let mut whole = true;
     let read = token.audit_lines(officer.access(), 1, |entry, line| {
@@ -368,7 +369,8 @@ fn shown(entry: &Entry, line: &[u8], json: bool) -> String {
         // Entries of earlier releases are stored unescaped.
         return escape_json(&String::from_utf8_lossy(line)).into_owned();
     }
-    // A caller chooses the name of a failed login, and a program its own. Neither may pass for further fields.
+    // The user name of a failed login and the program name are untrusted. Escape them so that they cannot inject
+    // fields.
     let word = |text: &str| visible(text).replace(' ', "\\u{20}").replace('=', "\\u{3d}");
     let who = |person: &Option<Person>| person.as_ref().map_or("-".to_owned(), |person| word(&person.name));
     let process = &entry.process;
@@ -397,7 +399,7 @@ fn shown(entry: &Entry, line: &[u8], json: bool) -> String {
     text
 }
 
-/// Users choose names: nothing in one may move the terminal's cursor or change the order of the letters.
+/// Escapes untrusted text, so that it cannot move the terminal's cursor or change the text direction.
 fn visible(text: &str) -> String {
     let plain = |c: char| c.is_alphanumeric() || (c.is_ascii() && !c.is_ascii_control()) || c == '…';
     let mut shown = String::with_capacity(text.len());

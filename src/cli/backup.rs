@@ -1,5 +1,5 @@
-//! `strongroom backup`: make, check and restore backups. Making, scheduling and removing them needs an officer, and
-//! so does restoring over a present token. Where there is no token, the backup's secret is enough.
+//! `strongroom backup`: creates, verifies and restores backups. Creating, scheduling and pruning need an officer, as
+//! does restoring over an existing token. Without an existing token, the backup's secret is enough.
 
 mod notices;
 mod restore;
@@ -19,19 +19,19 @@ use strongroom_base::error::Error;
 use strongroom_token::backup::{BackupFile, Listed, Made, Maker, Newest, Place};
 use strongroom_token::{Access, Token};
 
-/// For work that needs no login.
+/// Access for operations that need no login.
 const NOBODY: Access<'static> = Access { login: None, write: true, session: 0 };
 
 #[derive(clap::Subcommand)]
 pub enum Command {
-    /// Make a backup. Programs go on meanwhile. Needs an officer.
+    /// Create a backup. Programs can keep using the token. Needs an officer.
     Create {
         #[command(flatten)]
         recipients: For,
         /// The file to make [default: a name with label and time, in the folder].
         #[arg(long, value_name = "FILE", conflicts_with = "folder")]
         out: Option<PathBuf>,
-        /// The folder it goes to [default: `backups` beside the token's file].
+        /// The destination directory [default: `backups` beside the token's file].
         #[arg(long)]
         folder: Option<PathBuf>,
         /// Make the scheduled backup, and remove old ones. Needs no login.
@@ -60,7 +60,7 @@ pub enum Command {
     Schedule(schedule::Scheduling),
     /// Remove this token's old backups, never the last good one. Needs an officer.
     Prune(schedule::Prune),
-    /// Make keys that open backups, to be kept elsewhere.
+    /// Manage recovery keys, which decrypt backups and are stored off this machine.
     #[command(subcommand)]
     RecoveryKey(secrets::RecoveryKeys),
 }
@@ -82,7 +82,7 @@ impl Run for Command {
     }
 }
 
-/// The folder of a token's backups: the given one, else the schedule's, else `backups` beside the token's file.
+/// Returns the backup directory: the one specified, else the schedule's, else `backups` beside the token's file.
 pub fn folder_of(token: &Token, folder: Option<&Path>) -> PathBuf {
     let beside = || token.path().with_file_name("backups");
     match folder {
@@ -91,8 +91,8 @@ pub fn folder_of(token: &Token, folder: Option<&Path>) -> PathBuf {
     }
 }
 
-/// The path of a backup. A name from `backup list` has no folder, so it is also looked for in the token's backup
-/// folder.
+/// Resolves the path of a backup. `backup list` prints bare file names, so the token's backup directory is searched
+/// too.
 pub fn named(token: &Token, file: &Path) -> PathBuf {
     let listed = folder_of(token, None).join(file);
     if !file.exists() && listed.exists() { listed } else { file.to_owned() }
@@ -105,7 +105,7 @@ pub fn described(token: &Token) -> Result<String, Error> {
         None => "not scheduled".to_owned(),
     };
     let folder = folder_of(token, None);
-    // `status` works for users who may not read the backup folder, too.
+    // `status` must also work for users who cannot read the backup directory.
     let last = match token.newest_backup(&folder, SystemTime::now()) {
         Ok(Newest { file: Some(file), .. }) => format!("the last of {}", file.header.made),
         Ok(Newest { ahead: Some(_), .. }) => format!("those in {} are of the future", folder.display()),
@@ -158,7 +158,7 @@ fn create_scheduled(context: &mut Context) -> Outcome {
     Ok(backup_answer(&made, &gone))
 }
 
-/// The sentence about old backups that were removed.
+/// Formats the message that lists pruned backups.
 fn removed(backups: &[PathBuf]) -> String {
     let names: Vec<_> = backups.iter().map(|path| path.display().to_string()).collect();
     format!("{} backups are removed:\n{}", names.len(), names.join("\n"))
@@ -238,8 +238,8 @@ fn list(context: &mut Context, folder: Option<&Path>) -> Outcome {
     Ok(Answer::rows("backups", listed.into_iter().map(row).collect()))
 }
 
-/// The failure for a backup that cannot be used. The library's log has the reasons; `done` says what happened to
-/// the backup.
+/// Builds the failure for a backup that cannot be used. The library logs the cause; `consequence` states the effect on
+/// the command.
 pub fn unusable(file: &Path, error: Error, done: &str) -> Failure {
     if !file.exists() {
         return Failure::new(format!("There is no backup {}.", file.display()))
@@ -273,7 +273,7 @@ pub fn unusable(file: &Path, error: Error, done: &str) -> Failure {
 fn verify(context: &mut Context, file: &Path, secret: &With) -> Outcome {
     let token = context.token()?;
     let file = &named(token, file);
-    // Fails for a file that is no backup before it asks for a secret.
+    // Reject a file that is not a backup before prompting for a secret.
     let failed = |error| unusable(file, error, "the backup is not good.");
     BackupFile::open(file).map_err(failed)?;
     let secret = secret.read()?;

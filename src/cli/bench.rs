@@ -1,5 +1,4 @@
-//! `strongroom bench`: how many operations this token does in a second on this machine. `ci/bench` compares it with
-//! other tokens.
+//! `strongroom bench`: measures the token's throughput on this machine. `ci/bench` compares it with other tokens.
 
 use crate::Run;
 use crate::context::Context;
@@ -18,7 +17,7 @@ use strongroom_model::object::{Template, Value};
 use strongroom_model::token::Handle;
 use strongroom_token::session::{Library, Output};
 
-/// How many keys are stored on the token to measure its disk.
+/// The number of token keys created to measure write throughput.
 const STORED: usize = 20;
 
 #[derive(clap::Args)]
@@ -41,7 +40,7 @@ struct Row {
 /// One kind of operation to measure, called the way programs call it.
 struct Task {
     work: &'static str,
-    /// The mechanism that makes the key, and the key's attributes; `None` for a digest, which has no key.
+    /// The key generation mechanism and template; `None` for a digest, which has no key.
     makes: Option<(&'static str, Template)>,
     purpose: Purpose,
     mechanism: &'static str,
@@ -108,7 +107,7 @@ impl Task {
         Ok(Some(made))
     }
 
-    /// Repeats the operation until `stop` is set, and counts.
+    /// Repeats the operation until `stop` is set, and returns the count.
     fn repeat(&self, library: &Library, session: u64, key: Option<Handle>, stop: &AtomicBool) -> Result<u64> {
         let mechanism = named(self.mechanism).map_err(|_| strongroom_base::error::Error::MechanismInvalid)?;
         let (data, mut out, mut count) = (vec![5; self.size], vec![0; self.size + 4096], 0u64);
@@ -152,7 +151,8 @@ impl Task {
     }
 }
 
-/// How many AES keys are stored in a second; each is on disk when its call returns. They are destroyed afterwards.
+/// Measures how many AES token keys are created per second, each durable when its call returns. Destroys them
+/// afterwards.
 fn stored(library: &Library, session: u64) -> std::result::Result<Row, Failure> {
     let template = vec![
         (CKA_VALUE_LEN, Value::Ulong(32)),

@@ -1,5 +1,5 @@
-//! Nothing of AWS-LC runs when the command ends, as in the shared library. And where the command contains that library,
-//! this says where it was built.
+//! Build script: drops AWS-LC's exit-time destructors, as in the shared library, and sets `LIBRARY` to that library's
+//! path for builds that embed it.
 
 fn main() {
     if std::env::var_os("CARGO_CFG_WINDOWS").is_some() {
@@ -10,7 +10,7 @@ fn main() {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../module/no-destructors.ld");
     println!("cargo:rerun-if-changed={script}");
     println!("cargo:rustc-link-arg-bins=-Wl,-T,{script}");
-    // Cargo builds dependencies first, into this folder.
+    // Cargo builds dependencies first, into this directory.
     let out = std::env::var("OUT_DIR").unwrap_or_default();
     println!("cargo:rustc-env=LIBRARY={out}/../../../deps/libstrongroom.so");
 }

@@ -1,5 +1,5 @@
-//! `strongroom certificate`: X.509 certificates beside the keys. Every user sees them. `key import` imports the
-//! certificates that come with keys.
+//! `strongroom certificate`: manages the X.509 certificates stored in the token, which all users can see. Certificates
+//! bundled with keys are imported by `key import`.
 
 mod algorithm;
 pub mod expiry;
@@ -48,9 +48,9 @@ pub enum Command {
         #[command(flatten)]
         placing: Placing,
     },
-    /// List the certificates. Private ones only for those who log in: --user NAME.
+    /// List the certificates. Private ones need a login: --user NAME.
     List,
-    /// Show what a certificate or a request says: whose it is, for which names, until when, and what it allows.
+    /// Show a certificate or request: its subject, names, validity and permitted uses.
     Show {
         /// A file, or the label or id of a certificate in the token, or of its key.
         certificate: String,
@@ -65,10 +65,10 @@ pub enum Command {
         #[command(flatten)]
         out: file::Destination,
     },
-    /// Make a request (PKCS#10) that a CA answers with a certificate.
+    /// Create a certificate signing request (PKCS#10).
     #[command(override_usage = "strongroom certificate request <KEY> [OPTIONS]")]
     Request(made::Holder),
-    /// Make a certificate that its own key signs, such as a CA's.
+    /// Create a self-signed certificate, such as a root CA's.
     #[command(override_usage = "strongroom certificate self-sign <KEY> [OPTIONS]")]
     SelfSign {
         #[command(flatten)]
@@ -80,13 +80,14 @@ pub enum Command {
         #[arg(long)]
         ca: bool,
     },
-    /// Answer a request with a certificate, as a CA whose key is in the token.
+    /// Issue a certificate for a request, with a CA key in the token.
     ///
-    /// Names are taken from the request, and nothing else that it asks for. Look at them first: `strongroom certificate
-    /// show REQUEST`. The CA's certificate has to be in the token, or in the file of --ca-certificate.
+    /// Only the names are copied from the request; other requested extensions are ignored. Check them first:
+    /// `strongroom certificate show REQUEST`. The CA's certificate has to be in the token, or in the file of
+    /// --ca-certificate.
     #[command(override_usage = "strongroom certificate sign <KEY> <REQUEST> [OPTIONS]")]
     Sign(sign::Sign),
-    /// Delete a certificate. Only who imported it or an officer can.
+    /// Delete a certificate. Only the user who imported it or an officer can.
     Delete {
         /// The label or id of the certificate, or of its key if that has only one.
         certificate: String,
@@ -112,13 +113,13 @@ pub fn bytes(session: &Session, certificate: Handle, kind: u64) -> Result<Vec<u8
     }
 }
 
-/// The day on which a certificate ends.
+/// Returns the certificate's expiry date as YYYY-MM-DD.
 pub fn last_day(certificate: &X509Certificate<'_>) -> String {
     let end = certificate.validity().not_after.timestamp().try_into().unwrap_or_default();
     moment(end).chars().take(10).collect()
 }
 
-/// A certificate's row for programs, and the one for people, whose state also says how much time is left.
+/// Returns a certificate's row for JSON and for the table. The latter's state includes the remaining time.
 fn rows(session: &Session, certificate: Handle) -> Result<(Row, Row), Failure> {
     let text =
         |kind| bytes(session, certificate, kind).map(|bytes| String::from_utf8_lossy(&bytes).into_owned());

@@ -1,4 +1,4 @@
-//! `strongroom cluster clone`: a second cluster with the same keys, with members and an etcd of its own.
+//! `strongroom cluster clone`: creates an independent cluster with the same keys, but separate members and etcd.
 
 use crate::Run;
 use crate::backup::secrets::With;
@@ -22,7 +22,7 @@ use strongroom_token::{Joining, Token};
 /// to the other by itself: `key replicate` and `user replicate` take what is made later.
 #[derive(clap::Args)]
 pub struct Clone {
-    /// From a backup that was made there. Needs its secret.
+    /// Clone from a backup of the source cluster. Needs the backup's secret.
     #[arg(long, value_name = "FILE", required_unless_present_any = ["from_config", "from_slot"],
           conflicts_with_all = ["from_config", "from_slot"])]
     from_backup: Option<PathBuf>,
@@ -31,8 +31,8 @@ pub struct Clone {
     /// The public key that the log in the backup must be signed with: a file that `audit key` wrote.
     #[arg(long, value_name = "FILE", requires = "from_backup")]
     audit_key: Option<PathBuf>,
-    /// From the cluster itself, whose etcd a slot of this configuration names [default: the present one]. An
-    /// officer on a member says yes by `cluster approve --as-clone`, as for a host that joins.
+    /// Clone from the live cluster whose etcd a slot of this configuration names [default: the present one]. An officer
+    /// on a member approves with `cluster approve --as-clone`, as for a joining host.
     #[arg(long, value_name = "CONFIG")]
     from_config: Option<PathBuf>,
     /// That slot's number [default: 0].
@@ -41,7 +41,7 @@ pub struct Clone {
     /// This host's name among the members [default: the host's].
     #[arg(long)]
     name: Option<String>,
-    /// How long to wait for the officer's yes, in seconds.
+    /// How long to wait for the officer's approval, in seconds.
     #[arg(long, default_value_t = 900, value_name = "SECONDS")]
     wait: u64,
 }
@@ -113,8 +113,8 @@ impl Clone {
             .next("have it approved with --as-clone; `cluster list` there shows a member that is none."));
         }
         is_free(etcd, joined.token())?;
-        // The records are read into a draft, which belongs to the other cluster. The slot's own file is made when
-        // all are there.
+        // Download the records into a temporary token that belongs to the source cluster. The slot's file is created
+        // only once they are complete.
         let draft = Draft(slot.path.with_extension("clone-draft"));
         draft.remove();
         let config = SlotConfig { path: draft.0.clone(), cluster: None, ..slot.clone() };
@@ -129,7 +129,7 @@ impl Clone {
         Ok(())
     }
 
-    /// The other cluster's etcd.
+    /// Returns the etcd configuration of the source cluster.
     fn source(&self, context: &mut Context) -> Result<ClusterConfig, Failure> {
         let number = self.from_slot.unwrap_or(0);
         let slots = match &self.from_config {

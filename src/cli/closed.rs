@@ -1,11 +1,12 @@
-//! A token that this account may not read: mostly one that services share, which the machine's configuration names.
+//! Diagnoses a token file that this account cannot read, typically a shared token named in the system-wide
+//! configuration.
 
 use std::fs::File;
 use std::io::ErrorKind;
 use std::path::Path;
 use strongroom_model::config::Config;
 
-/// What is wrong, and what to do, if this account may not read a token's file.
+/// Returns the problem and its remedy if opening the token's file is denied.
 pub fn refused(token: &Path) -> Option<(String, String)> {
     if File::open(token).err()?.kind() != ErrorKind::PermissionDenied {
         return None;

@@ -1,4 +1,4 @@
-//! `strongroom cluster`: the token as a whole.
+//! `strongroom cluster`: activates and describes the token, and dispatches the cloning and membership commands.
 
 use crate::context::Context;
 use crate::output::{Answer, Failure, Outcome, notice};
@@ -17,15 +17,15 @@ pub enum Command {
         /// The token's label, which programs show; at most 32 bytes.
         #[arg(long, default_value = "strongroom", value_parser = label)]
         label: String,
-        /// What an officer's new password for a user does to the user's keys; for good [default: the
-        /// configuration's, which is keeps unless it says otherwise].
+        /// What a password reset does to the user's keys; cannot be changed later [default: the configuration's, which
+        /// is keeps unless it says otherwise].
         #[arg(long, value_enum, value_name = "POLICY")]
         reset_policy: Option<PolicyName>,
         /// With `quorum`: how many officers reset a password together [default: 2].
         #[arg(long, value_name = "NUMBER", requires = "reset_policy", value_parser = threshold())]
         reset_threshold: Option<u32>,
     },
-    /// What the token is. Needs no login.
+    /// Show information about the token. Needs no login.
     Info,
     Clone(clone::Clone),
     #[command(flatten)]
@@ -34,11 +34,11 @@ pub enum Command {
 
 #[derive(Clone, Copy, clap::ValueEnum)]
 pub enum PolicyName {
-    /// Any officer gives it; the keys stay.
+    /// Any officer can reset a password; the keys are kept.
     Keeps,
-    /// Several officers give it together; the keys stay.
+    /// Several officers reset a password together; the keys are kept.
     Quorum,
-    /// Any officer gives it; the user's private keys are destroyed.
+    /// Any officer can reset a password; the user's private keys are destroyed.
     Destroys,
 }
 
@@ -62,12 +62,12 @@ pub fn policy(name: Option<PolicyName>, threshold: Option<u32>) -> Result<Option
     }
 }
 
-/// A token's label: C_GetTokenInfo has room for 32 bytes.
+/// Validates a token label: `C_GetTokenInfo` allows 32 bytes.
 pub fn label(text: &str) -> Result<String, String> {
     if text.len() <= 32 { Ok(text.to_owned()) } else { Err("a label has at most 32 bytes".into()) }
 }
 
-/// Warns of a label that NSS takes apart at the colon.
+/// Warns if the label contains a colon, which NSS treats as a separator.
 pub fn tell_colon(label: &str) {
     if label.contains(':') {
         let sentence = "Firefox and other programs with NSS find no certificate by its name in a token whose label has a colon.";
@@ -88,7 +88,7 @@ impl Run for Command {
     }
 }
 
-/// Makes the token, with its first officer's password.
+/// Initialises the token with its first officer's password.
 pub fn activated(
     context: &mut Context,
     label: &str,

@@ -1,8 +1,8 @@
-//! Tab in a shell: commands and options, key types, and the names of keys, certificates and users.
+//! Shell completion for commands, options, key types, and the names of keys, certificates and users.
 //!
-//! It never asks for a password, and waits no longer than [`PATIENCE`]. Without a login it shows what everybody may see.
-//! It logs in only with the login of this terminal, or with a password of the environment that was not wrong before: so
-//! Tab locks nobody out.
+//! It never prompts for a password, and waits at most [`LOOKUP_TIMEOUT`]. Without a login it offers only public names.
+//! It logs in only with the terminal's login, or with a password from the environment if the user has no failed logins,
+//! so completion cannot lock an account.
 
 use crate::context::{Context, Options};
 use crate::key::find::CLASSES;
@@ -19,18 +19,18 @@ use std::sync::mpsc::channel;
 use std::time::Duration;
 use strongroom_model::object::Value;
 
-/// By this variable the shell's script says that it wants completions.
+/// The environment variable that the shell script sets to request completions.
 const VARIABLE: &str = "STRONGROOM_COMPLETE";
 
-/// How long a person waits for names at most.
+/// The timeout for looking up names.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// Answers the shell and ends the process, if the shell asks for completions.
+/// Prints completions and exits, if the shell requested them.
 pub fn answer() {
     CompleteEnv::with_factory(|| with_names(Arguments::command(), "")).var(VARIABLE).complete();
 }
 
-/// The script that makes a shell ask.
+/// Returns the script that registers completion with a shell.
 pub fn script(shell: Shell) -> Result<String, Failure> {
     let (mut script, name) = (Vec::new(), shell.to_string());
     let failed = || Failure::new(format!("There are no completions for {name}."));
@@ -41,13 +41,13 @@ pub fn script(shell: Shell) -> Result<String, Failure> {
         .map_err(|_| failed())?;
     let mut script = String::from_utf8_lossy(&script).trim_start().to_owned();
     if shell == Shell::Zsh {
-        // zsh runs the installed file at the first Tab, and wants an answer at once.
+        // zsh runs the installed file on the first Tab and expects completions from that run.
         script += "[ \"$funcstack[1]\" = _strongroom ] && _clap_dynamic_completer_strongroom \"$@\"\n";
     }
     Ok(script)
 }
 
-/// What an argument names.
+/// The kind of name that an argument takes.
 #[derive(Clone, Copy)]
 enum Named {
     Key,
@@ -96,11 +96,11 @@ fn named(group: &str, argument: &Arg) -> Option<Named> {
     }
 }
 
-/// The description of a command, with the names that its arguments take.
+/// Attaches dynamic name completion to a command's arguments, recursively.
 fn with_names(command: Command, group: &str) -> Command {
     let group = if group.is_empty() { command.get_name().to_owned() } else { group.to_owned() };
     let below = if group == "strongroom" { "" } else { &group };
-    // Options come after a dash only: they would bury the names.
+    // Offer options only after a dash, or they would crowd out the names.
     let begins_option = std::env::args().next_back().is_some_and(|word| word.starts_with('-'));
     let command = command.disable_help_flag(!begins_option).mut_args(|argument| {
         let is_hidden = argument.is_hide_set() || !begins_option && !argument.is_positional();
@@ -119,7 +119,7 @@ fn candidates(kind: Named) -> Vec<CompletionCandidate> {
     }
     identity::ask_nobody();
     let (done, found) = channel();
-    // One that waits for a locked file or a silent service ends with the process.
+    // If the thread blocks on a locked file or an unresponsive service, it ends with the process.
     std::thread::spawn(move || {
         let mut context = Context::new(options());
         let names = names(&mut context, kind).unwrap_or_default();
@@ -132,7 +132,7 @@ fn candidates(kind: Named) -> Vec<CompletionCandidate> {
     names.into_iter().map(CompletionCandidate::new).collect()
 }
 
-/// The token that the unfinished line means.
+/// Extracts `--config` and `--slot` from the partial command line.
 fn options() -> Options {
     let words: Vec<_> = std::env::args().collect();
     let after = |option: &str| words.iter().position(|word| word == option).and_then(|at| words.get(at + 1));
@@ -143,7 +143,7 @@ fn options() -> Options {
     }
 }
 
-/// Whether a shell takes this name as it is. A label may hold any text, also a command.
+/// Returns whether a name needs no shell quoting. A label can contain any text, including shell commands.
 fn is_plain(name: &str) -> bool {
     !name.is_empty()
         && name.chars().all(|c| c.is_alphanumeric() || matches!(c, '.' | '_' | '-' | '@' | '+' | '/'))
@@ -174,7 +174,7 @@ fn names(context: &mut Context, kind: Named) -> Result<Vec<String>, Failure> {
     Ok(names)
 }
 
-/// Whether the environment has a password, and its user gave no wrong one since the last login.
+/// Returns whether the environment has a password whose user has no failed attempts since the last login.
 fn is_password_good(context: &mut Context) -> bool {
     let identity = context.options.identity.clone();
     if !identity.is_at_hand() || context.remote_slot().is_ok_and(|slot| slot.is_some()) {

@@ -1,4 +1,4 @@
-//! What a command works with: the options, the configuration, the library, and the user who is logged in.
+//! The state shared by commands: global options, configuration, the library, sessions and the logged-in user.
 
 #[cfg_attr(windows, path = "windows/context.rs")]
 mod near;
@@ -29,7 +29,7 @@ pub struct Options {
     /// The slot's number [default: 0].
     #[arg(long, global = true, value_name = "NUMBER")]
     pub slot: Option<u64>,
-    /// Answer in JSON: {"error_code":0,"data":...}.
+    /// Print the output as JSON: {"error_code":0,"data":...}.
     #[arg(long, global = true)]
     pub json: bool,
     /// In a cluster, where a change must be stored before this command ends: in this host's file, or also in etcd
@@ -40,7 +40,8 @@ pub struct Options {
     pub identity: Identity,
 }
 
-/// Lives as long as the process; in the interactive mode a login stays from one command to the next.
+/// The state shared by commands. It lives as long as the process, so in interactive mode a login persists between
+/// commands.
 pub struct Context {
     pub options: Options,
     pub interactive: bool,
@@ -48,18 +49,18 @@ pub struct Context {
     /// The --durability that `config` is read with. It is fixed from then on, also in the interactive mode.
     durability: Option<String>,
     near: near::Near,
-    /// The sessions that were opened, by the numbers of their slots. Each has a login of its own.
+    /// The open sessions by slot ID. Each has a separate login.
     sessions: Vec<(u64, Rc<Session>)>,
     /// The password that was given for this command. The interactive mode keeps none.
     pub password: Option<Secret>,
 }
 
-/// Someone who is logged in on a slot, wherever its token is.
+/// A logged-in user on a local or remote slot.
 pub struct LoggedIn {
     pub session: Rc<Session>,
     pub user: User,
-    /// The password that was given for this command. `None` if the login is from an earlier command: whoever needs the
-    /// password itself asks for it.
+    /// The password supplied for this command. `None` if the login is from an earlier command; callers that need the
+    /// password must then prompt for it.
     pub password: Option<Secret>,
 }
 
@@ -100,7 +101,7 @@ impl Context {
         self.config.as_ref().ok_or_else(|| Error::GeneralError.into())
     }
 
-    /// Notes a --durability that the command could not honour.
+    /// Records `--durability` as ignored if the command could not honour it.
     pub fn check_durability(&self) {
         let (Some(wanted), Some(config)) = (&self.options.durability, &self.config) else { return };
         let is_clustered =
@@ -121,23 +122,23 @@ impl Context {
         self.options.slot.unwrap_or(0)
     }
 
-    /// The slot, if its token is at a service.
+    /// Returns the slot's configuration if it is a remote slot.
     pub fn remote_slot(&mut self) -> Result<Option<RemoteSlot>, Failure> {
         let id = self.slot_id();
         Ok(self.config()?.remote.iter().find(|slot| slot.id == id).cloned())
     }
 
-    /// Finalizes the library, which first writes the repeated logins that it only counted so far into the audit log.
+    /// Finalizes the library, which first flushes aggregated login events to the audit log.
     pub fn close(&mut self) {
         self.sessions.clear();
         self.password = None;
         self.near.close();
     }
 
-    /// A read-write session on the slot, wherever its token is.
+    /// Returns a read-write session on the slot, whether local or remote.
     pub fn session(&mut self) -> Result<Rc<Session>, Failure> {
         let (id, remote) = (self.slot_id(), self.remote_slot()?);
-        // Made each time: it checks the token, and opens nothing yet.
+        // Created on every call: this checks the token but opens nothing yet.
         let near = remote.is_none().then(|| self.near_session()).transpose()?;
         self.sessions.retain(|(_, session)| !session.is_over());
         if let Some((_, session)) = self.sessions.iter().find(|(slot, _)| *slot == id) {
@@ -165,7 +166,7 @@ impl Context {
         }
     }
 
-    /// Logs in the user whom the options name, who has to be of the role that is needed.
+    /// Logs in the user named by the options, who must have the `needed` role.
     pub fn log_in(&mut self, needed: Option<Role>) -> Result<LoggedIn, Failure> {
         self.log_in_with(needed, false)
     }
@@ -197,7 +198,8 @@ impl Context {
         Ok(login)
     }
 
-    /// Finds what everybody may see. Somebody logs in if their password is at hand, or if nobody else sees it.
+    /// Runs a search, without a login if possible. Logs in if credentials are available or if the anonymous search
+    /// fails.
     pub fn find<T>(
         &mut self,
         find: impl Fn(&Session) -> Result<T, Failure>,
@@ -215,13 +217,13 @@ impl Context {
         Ok((session, found))
     }
 
-    /// The session of a crypto user, who is logged in.
+    /// Logs in a crypto user and returns the session.
     pub fn user_session(&mut self) -> Result<Rc<Session>, Failure> {
         Ok(self.log_in(Some(Role::User))?.session)
     }
 }
 
-/// The failure for a service that gives no session.
+/// Builds the failure for a service on which no session could be opened.
 pub fn unreached(slot: &RemoteSlot, why: &Unreached) -> Failure {
     let (id, place) = (slot.id, slot.place());
     match why {

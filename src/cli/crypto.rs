@@ -64,7 +64,7 @@ pub enum Command {
     },
     /// Encrypt a file. The random IV that it needs is put before the ciphertext.
     Encrypt(Work),
-    /// Decrypt what `crypto encrypt` made, also by an earlier version of the key.
+    /// Decrypt the output of `crypto encrypt`, including that of earlier versions of the key.
     Decrypt(Work),
     /// Hash a file. Needs no login and no key.
     #[command(alias = "digest")]
@@ -79,7 +79,7 @@ pub enum Command {
 
 #[derive(clap::Args)]
 pub struct Work {
-    /// The algorithm, such as ecdsa-sha256; `strongroom mechanism list` shows all [default: the key's usual one].
+    /// The algorithm, such as ecdsa-sha256; `strongroom mechanism list` shows all [default: depends on the key].
     #[arg(long, short)]
     mechanism: Option<String>,
     #[command(flatten)]
@@ -109,7 +109,7 @@ pub fn sign_document(
     Ok(if signature::is_ecdsa(usage.mechanism) { signature::to_der(&raw) } else { raw })
 }
 
-/// Collects a short result.
+/// Returns a callback that appends output chunks to a buffer.
 fn into(all: &mut Vec<u8>) -> impl FnMut(&[u8]) -> Result<(), Failure> {
     |part| {
         all.extend_from_slice(part);
@@ -117,11 +117,12 @@ fn into(all: &mut Vec<u8>) -> impl FnMut(&[u8]) -> Result<(), Failure> {
     }
 }
 
-/// The key to work with, in the session that found it.
+/// A key handle and the session in which it was found.
 type Found = (Rc<Session>, u64);
 
 impl Work {
-    /// The mechanism that --mechanism names, or the key's usual one. That one needs the key, which is returned as well.
+    /// Returns the mechanism named by `--mechanism`, or the key's default. In the latter case the key is looked up and
+    /// returned too.
     fn usage(&self, context: &mut Context, purpose: Purpose) -> Result<(Usage, Option<Found>), Failure> {
         if let Some(name) = &self.mechanism {
             return Ok((Usage::of_data(named(name)?), None));
@@ -130,7 +131,7 @@ impl Work {
         Ok((usual::of(&session, key, purpose)?, Some((session, key))))
     }
 
-    /// Finds the key. Public keys are everybody's: verifying needs no login.
+    /// Finds the key. Verifying needs no login, because public keys are visible to all.
     fn key(&self, context: &mut Context, purpose: Purpose) -> Result<Found, Failure> {
         let find = |session: &Session| self.key.find(session, purpose);
         if purpose == Purpose::Verify {
@@ -197,13 +198,13 @@ impl Work {
         sink.answer("signature", self.fields(mechanism, "signature"), remark)
     }
 
-    /// The answer for programs. `name` is the result's field, which the result itself fills.
+    /// Builds the JSON output, with a null placeholder in the field `name` for the result.
     fn fields(&self, mechanism: &Mechanism, name: &str) -> Json {
         json!({ "key": self.key.to_json(), "mechanism": mechanism.name, name: Json::Null })
     }
 }
 
-/// The key's curve. Without one it is P-521, the longest.
+/// Returns the key's curve, or the largest, P-521, if it is unknown.
 fn curve(session: &Session, key: u64) -> Curve {
     let curve = match session.attributes(key, [CKA_EC_PARAMS]).as_deref() {
         Ok([Ok(Value::Bytes(params))]) => Curve::from_params(params),
@@ -246,7 +247,7 @@ fn verify(context: &mut Context, work: &Work, given: &[u8], format: Option<Forma
                 "if the key has earlier versions, or signs in an unusual way, log in with --user NAME.";
             Err(Failure::from(error).next(next))
         }
-        // A long pipe is over, and the other versions would see nothing of it.
+        // A long pipe has been consumed and cannot be replayed for the other key versions.
         Err(error @ Error::SignatureInvalid) if !is_pipe => {
             for other in versions::others(&session, task.key)? {
                 if matches!(task.verify(context, other, signature), Ok(Ok(()))) {

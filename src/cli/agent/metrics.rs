@@ -1,4 +1,4 @@
-//! The agent's numbers for a monitor.
+//! Prometheus metrics of the replication agent.
 
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::ConstCounter;
@@ -11,7 +11,7 @@ use strongroom_server::metrics_endpoint as metrics;
 use strongroom_token::Token;
 use strongroom_token::store::sync_lock::{self, Standing};
 
-/// The numbers that the agent's loop reported last.
+/// The most recent metrics reported by the agent's loop.
 #[derive(Clone, Default)]
 pub struct Latest(Arc<Mutex<Numbers>>);
 
@@ -25,7 +25,7 @@ impl Latest {
     }
 }
 
-/// Where the numbers come from.
+/// The inputs from which the agent's metrics are collected.
 pub struct Source {
     pub token: &'static Token,
     pub numbers: Latest,
@@ -71,7 +71,7 @@ impl Source {
         }
     }
 
-    /// The other hosts, as the agent's loop sees them.
+    /// Registers a set of gauges for each peer, from the status that the agent's loop last reported.
     fn members(&self, cluster: &mut Registry) -> strongroom_base::error::Result<()> {
         let labelled = || Family::<[(&'static str, String); 1], Gauge>::default();
         let (in_step, differs, heard) = (labelled(), labelled(), labelled());

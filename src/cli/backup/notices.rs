@@ -13,7 +13,7 @@ pub fn add_fields(answer: Answer, notices: &Notices) -> Answer {
 
 pub fn lines(notices: &Notices) -> Vec<String> {
     let Notices { keys, dropped, locked, untrusted } = notices;
-    // A key that does not work is always named.
+    // Unusable keys are always listed, regardless of the limit.
     let (unusable, working): (Vec<_>, Vec<_>) =
         keys.iter().partition(|key| key.active.is_none() || !key.suspended.is_empty());
     let mut lines: Vec<_> =

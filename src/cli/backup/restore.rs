@@ -1,4 +1,4 @@
-//! `strongroom backup restore`.
+//! `strongroom backup restore`: restores a whole token, one user or one key, or merges a backup into a cluster.
 
 use super::notices;
 use super::secrets::With;
@@ -32,14 +32,15 @@ pub struct Restore {
     /// Also replace what is newer.
     #[arg(long)]
     force: bool,
-    /// Into the running cluster that this host's token is a member of: what its members lack goes to all of them.
-    /// What is newer there stays, and what was destroyed stays so, unless --only-user or --only-key names it.
+    /// Merge into this host's running cluster: missing records are replicated to all members. Newer records are kept,
+    /// and destroyed ones stay destroyed unless --only-user or --only-key names them.
     #[arg(long, conflicts_with = "new_cluster")]
     merge: bool,
-    /// As a token that is in no cluster: the first of a new one by `cluster init`, with another etcd or prefix.
+    /// Restore as a standalone token. `cluster init` can then start a new cluster from it, with another etcd or prefix.
     #[arg(long)]
     new_cluster: bool,
-    /// With --merge: also what no member of this cluster wrote. It may have been destroyed before it was one.
+    /// With --merge: also restore records that no member of this cluster wrote. They may have been destroyed before the
+    /// cluster was formed.
     #[arg(long, requires = "merge", conflicts_with_all = ["only_user", "only_key", "only_version"])]
     with_unknown: bool,
     /// The public key that the log inside must be signed with: a file that `audit key` wrote.
@@ -63,7 +64,7 @@ impl Run for Restore {
         };
         let failed = |error| match (error, what) {
             (Error::UserNotLoggedIn, _) => Failure::from(error),
-            // The reason says what helps: force may not.
+            // The logged cause gives the remedy. Do not suggest `--force`, which may not help.
             (Error::ActionProhibited, What::User(_) | What::Key(_) | What::Version(_)) => {
                 Failure::new(format!("{}: nothing was restored, and nothing changed.", file.display()))
             }
@@ -77,7 +78,8 @@ impl Run for Restore {
         };
         let terms = Terms { force: self.force, audit_key, cluster, unknown: self.with_unknown };
         let header = BackupFile::open(file).map_err(failed)?.header;
-        // Before any password is read: the officer's password of the backup's token would count as a wrong one here.
+        // Check this before reading a password: the officer password of the backup's token would count as a failed
+        // login on this one.
         if is_of_another_token(token, &header.token) {
             return Err(another_token(file, token.path()));
         }
@@ -105,7 +107,7 @@ impl Run for Restore {
     }
 }
 
-/// Whether there is a token, and it is not the one with this id. A serial number is the beginning of the id.
+/// Returns whether a token exists and has a different ID. The serial number is a prefix of the ID.
 fn is_of_another_token(token: &Token, id: &str) -> bool {
     token.is_made() && token.info().is_ok_and(|info| !id.replace('-', "").starts_with(&info.serial))
 }
@@ -149,10 +151,11 @@ fn restore_answer(restored: Restored, path: impl std::fmt::Display) -> Answer {
     notices::add_fields(Answer::done(sentence, data), &notices)
 }
 
-/// So many objects are named, besides those that nobody else has.
+/// The maximum number of objects listed in a message. Unusable keys are listed in addition.
 pub(super) const MOST_NAMED: usize = 20;
 
-/// What one user or one key got back in the present token. It names what may have been taken away since.
+/// Reports the restore of one user or key. Lists restored sharing and trust, which may have been revoked since the
+/// backup.
 fn returned(restored: &Restored, what: What<'_>, made: &str, path: &Path) -> Answer {
     let Restored { users, objects, left_out, merged, returned, notices, .. } = restored;
     let day = made.get(..10).unwrap_or(made);

@@ -1,4 +1,4 @@
-//! `strongroom backup schedule` and `prune`.
+//! `strongroom backup schedule` and `backup prune`: periodic backups through systemd or cron, and their retention.
 
 use super::secrets::recovery_keys;
 use super::{folder_of, removed};
@@ -29,7 +29,7 @@ pub struct Scheduling {
     /// How long backups are kept, in days.
     #[arg(long, default_value_t = DEFAULT_KEEP_DAYS, value_parser = days())]
     keep_days: u32,
-    /// Where they go [default: `backups` beside the token's file].
+    /// The destination directory [default: `backups` beside the token's file].
     #[arg(long)]
     folder: Option<PathBuf>,
     /// A recovery public key; may be given again.
@@ -140,9 +140,9 @@ impl Scheduling {
     }
 }
 
-/// The name for a token's units. Those of another token or configuration stay: their timer runs another command.
+/// Chooses a name for the token's systemd units that does not overwrite those of another token or configuration.
 fn unit_name(folder: &Path, command: &str) -> String {
-    // The program may have moved, and another --durability does not make it another token.
+    // Ignore the executable's path and `--durability`: neither identifies the token.
     let words = |command: &str| {
         let (_, words) = command.split_once(' ')?;
         Some(words.replace("--durability local ", "").replace("--durability quorum ", ""))
@@ -161,8 +161,8 @@ fn units(name: &str, every_hours: u32, command: &str, user: &str, folders: &str)
          [Service]\nType=oneshot\n{user}UMask=0077\nNice=10\nIOSchedulingClass=idle\nExecStart={command}\n\
          RestrictAddressFamilies=AF_UNIX AF_INET AF_INET6\n{WALLS}"
     );
-    // The calendar counts the hours that a machine sleeps, too. An interval that does not fit into it is counted from the
-    // last backup, without them.
+    // `OnCalendar` also counts time spent suspended. Intervals that it cannot express use `OnUnitActiveSec`, which does
+    // not.
     let when = match every_hours {
         ..24 => format!("OnCalendar=*-*-* 00/{every_hours}:00:00"),
         24..=720 if every_hours.is_multiple_of(24) => {

@@ -16,7 +16,7 @@ use strongroom_token::backup::{Recipient, RecoveryKey, SHORTEST_PASSPHRASE, Secr
 const VARIABLE: &str = "STRONGROOM_BACKUP_PASSPHRASE";
 const PROMPT: &str = "Passphrase of the backup";
 
-/// For whom a backup is made.
+/// The recipients for which a backup is encrypted.
 #[derive(clap::Args)]
 pub struct For {
     /// A recovery public key; may be given again.
@@ -67,7 +67,7 @@ pub fn recovery_keys(texts: &[String]) -> Result<Vec<RecoveryKey>, Failure> {
     texts.iter().map(parsed).collect()
 }
 
-/// What opens a backup.
+/// The secret that decrypts a backup.
 #[derive(clap::Args)]
 pub struct With {
     /// A file with the passphrase [default: STRONGROOM_BACKUP_PASSPHRASE, or it is asked for].

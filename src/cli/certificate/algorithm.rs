@@ -1,4 +1,4 @@
-//! How a certificate names the way in which it is signed: its AlgorithmIdentifier.
+//! Builds the signature AlgorithmIdentifier of a certificate or request.
 
 use crate::crypto::usual::Usage;
 use der::asn1::{Any, Null};
@@ -22,7 +22,8 @@ struct PssParameters {
 }
 
 fn pss(hash: Hash) -> Option<AlgorithmIdentifierOwned> {
-    // SHA-2 is what CAs take. The hash's own identifier is in the prefix: SEQUENCE { identifier, OCTET STRING }.
+    // CAs accept only SHA-2. The hash's identifier is taken from its DigestInfo prefix: SEQUENCE { identifier, OCTET
+    // STRING }.
     rsa(hash)?;
     let identifier = AlgorithmIdentifierOwned::from_der(hash.digest_info_prefix().get(2..17)?).ok()?;
     let mask =
@@ -52,13 +53,14 @@ fn ecdsa(hash: Hash) -> Option<ObjectIdentifier> {
     })
 }
 
-/// Whether keys with this SubjectPublicKeyInfo sign at all.
+/// Returns whether the key in this SubjectPublicKeyInfo is of a type that can sign.
 pub fn signs(info: &[u8]) -> bool {
     use PublicKey::*;
     matches!(pkcs8::decode_public(info), Some(Rsa(_) | Ec(..) | Edwards(..) | MlDsa(..) | SlhDsa(..)))
 }
 
-/// The identifier for signatures by a key with this SubjectPublicKeyInfo. `None`: certificates have no such signatures.
+/// Returns the signature algorithm for this mechanism and SubjectPublicKeyInfo, or `None` if X.509 has no such
+/// combination.
 pub fn identifier(usage: &Usage, info: &[u8]) -> Option<AlgorithmIdentifierOwned> {
     let hash = usage.signed_hash();
     let plain = |oid| Some(AlgorithmIdentifierOwned { oid, parameters: None });
@@ -68,8 +70,8 @@ pub fn identifier(usage: &Usage, info: &[u8]) -> Option<AlgorithmIdentifierOwned
             Some(AlgorithmIdentifierOwned { oid: rsa(hash?)?, parameters: Some(Null.into()) })
         }
         PublicKey::Ec(..) => plain(ecdsa(hash?)?),
-        // One identifier stands for both the key and its signatures (RFC 8410, RFC 9881, RFC 9909). The mechanisms that sign
-        // a hash have others.
+        // The key and its signatures share one OID (RFC 8410, RFC 9881, RFC 9909). The pre-hash mechanisms have
+        // different OIDs.
         PublicKey::Edwards(..) | PublicKey::MlDsa(..) | PublicKey::SlhDsa(..)
             if !usage.mechanism.name.contains("_HASH_") =>
         {

@@ -22,7 +22,7 @@ const MINUTE: u64 = 60;
 const HOUR: u64 = 60 * MINUTE;
 const DAY: u64 = 24 * HOUR;
 
-/// People are warned at least this long before the end, however short the lifetime is.
+/// The minimum warning period before expiry, however short the lifetime is.
 const MIN_WARNING_SECONDS: u64 = 7 * DAY;
 
 /// How many names a warning lists.
@@ -33,7 +33,7 @@ pub const RENEW_CERTIFICATE: &str = "Renew those in use (`strongroom certificate
 pub const RENEW_CLIENT: &str = "On a host, invite the machine again under a new name (`strongroom serve enroll`), and run \
     the line on the client. Then revoke the old name (`strongroom serve revoke`).";
 
-/// In seconds since 1970. `start` is 0 if it is unknown.
+/// A validity period in Unix seconds. `start` is 0 if it is unknown.
 #[derive(Clone, Copy)]
 pub struct Lifetime {
     start: u64,
@@ -59,7 +59,7 @@ impl Lifetime {
         Some(Lifetime { start: parse_time(&start)?, end: parse_time(&end)? })
     }
 
-    /// Up to and including the last day of a key, which is a CK_DATE in UTC.
+    /// Returns a lifetime that lasts through a key's end date, a `CK_DATE` in UTC.
     pub fn until_day(day: &[u8; 8]) -> Option<Lifetime> {
         Some(Lifetime { start: 0, end: parse_time(&[&day[..], b"235959"].concat())? })
     }
@@ -72,14 +72,14 @@ impl Lifetime {
         (self.start..=self.end).contains(&unix_seconds(now))
     }
 
-    /// Whether it is in its last third, but at most 30 days and at least 7 days from its end.
+    /// Returns whether expiry is near: within a third of the lifetime, clamped to between 7 and 30 days.
     pub fn is_ending(self, now: SystemTime) -> bool {
         let warning =
             (self.end.saturating_sub(self.start) / 3).clamp(MIN_WARNING_SECONDS, SOON_SECONDS.unsigned_abs());
         self.is_current(now) && self.end - unix_seconds(now) < warning
     }
 
-    /// `in 3 days`, or `5 hours ago`.
+    /// Formats the expiry relative to `now`: `in 3 days`, or `5 hours ago`.
     pub fn relative_end(self, now: SystemTime) -> String {
         let distance = self.end.abs_diff(unix_seconds(now));
         let units = [(DAY, "day"), (HOUR, "hour")];
@@ -103,14 +103,14 @@ pub enum Kind {
     Enrolment,
 }
 
-/// Something that has an end date.
+/// A certificate, key or enrolment with an expiry date.
 pub struct Item {
     pub kind: Kind,
     pub name: String,
     /// CKA_UNIQUE_ID; empty for clients.
     pub id: String,
     pub lifetime: Lifetime,
-    /// It has a successor, so its end needs no action.
+    /// Whether it has a successor, so that its expiry needs no action.
     pub is_replaced: bool,
 }
 
@@ -129,7 +129,7 @@ pub fn can_replace(old: &[u8], new: &[u8]) -> bool {
     !is_ca(old) || (is_ca(new) && issuer(old) == issuer(new))
 }
 
-/// As text, because programs encode the same name in different ways.
+/// Returns the issuer as text, because programs encode the same name in different ways.
 fn issuer(der: &[u8]) -> Option<String> {
     use strongroom_crypto::der::{INTEGER, Reader, SEQUENCE};
     const VERSION: u8 = 0xa0;
@@ -170,7 +170,7 @@ pub fn certificates(
     items.collect()
 }
 
-/// [`certificates`] that a session sees.
+/// Lists the [`certificates`] visible to a session.
 pub fn list_certificates(
     session: &Session,
     retired_keys: &[Vec<u8>],
@@ -222,7 +222,7 @@ pub fn warning(items: &[Item], now: SystemTime) -> Option<String> {
     Some(groups.into_iter().flatten().collect::<Vec<_>>().join("; ")).filter(|text| !text.is_empty())
 }
 
-/// Sorted names for a finding; those beyond [`MAX_NAMES`] are counted.
+/// Sorts and joins names, replacing those beyond [`MAX_NAMES`] with a count.
 pub fn abridged(mut names: Vec<String>) -> String {
     let more = names.len().saturating_sub(MAX_NAMES);
     names.sort();

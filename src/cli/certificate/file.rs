@@ -98,17 +98,17 @@ pub fn malformed(path: &Path, kind: Kind) -> Failure {
         .next("ask for a new one.")
 }
 
-/// Decodes base64 without PEM's boundary lines, as web forms and Windows' tools hand it out.
+/// Decodes base64 without PEM boundary lines, as web forms and Windows tools produce it.
 fn decode_base64(bytes: &[u8]) -> Option<Vec<u8>> {
     let digits: String = config::text(bytes).ok()?.split_whitespace().collect();
-    // Whole groups only, so that a file that is cut short is recognised as such.
+    // Decode complete groups only, so that a truncated file is reported as truncated.
     STANDARD
         .decode(&digits.as_bytes()[..digits.len() / 4 * 4])
         .ok()
         .filter(|der| der.first() == Some(&SEQUENCE))
 }
 
-/// Whether this is the beginning of a SEQUENCE that announces more bytes than there are.
+/// Returns whether this is a SEQUENCE whose declared length exceeds the input.
 fn is_truncated(der: &[u8]) -> bool {
     let announces_more = |mut reader: SliceReader<'_>| match Header::decode(&mut reader) {
         Ok(header) => header.length() > reader.remaining_len(),
@@ -145,7 +145,7 @@ impl Destination {
         }
     }
 
-    /// Writes PEM. `what` names it for people; `data` is the JSON answer if there is no file.
+    /// Writes PEM. `what` names the document in messages; `data` is the JSON output if there is no file.
     pub fn write(&self, context: &mut Context, what: &str, text: &str, data: Json) -> Outcome {
         self.check(context)?;
         let Some(path) = self.path.as_deref().filter(|_| self.force) else {

@@ -34,7 +34,7 @@ pub struct Stored {
 }
 
 impl Stored {
-    /// All that the session sees and that can be parsed.
+    /// Returns all certificates that are visible to the session and can be parsed.
     fn all(session: &Session) -> Result<Vec<Stored>, Failure> {
         let template = [(CKA_CLASS, Value::Ulong(CKO_CERTIFICATE))];
         let rows = session.list(template, [CKA_LABEL, CKA_VALUE, CKA_UNIQUE_ID], usize::MAX)?.0;
@@ -149,8 +149,8 @@ fn preferred<'a>(all: &'a [Stored], key: &SubjectPublicKeyInfoOwned) -> Option<&
     all.iter().filter(|one| one.is_for(key)).max_by_key(|one| preference(&one.der, now))
 }
 
-/// The certificate that a new one for this private key renews: its own, or after a rotation that of the latest version
-/// that has one.
+/// Returns the certificate to renew for this private key: its own or, after a rotation, that of the latest version that
+/// has one.
 pub fn current(session: &Session, key: Handle) -> Result<Option<Stored>, Failure> {
     let all = Stored::all(session)?;
     if let Some(own) = public_key_info(session, key)?.and_then(|key| preferred(&all, &key)) {
@@ -193,7 +193,8 @@ pub fn chain(session: &Session, leaf: Vec<u8>) -> Result<Vec<Vec<u8>>, Failure> 
             let mut others = all.iter().filter(|other| is_valid(other) && !other.is_for(one.key()));
             others.any(|other| other.has_issued(session, (&one.der, &one.parsed)) && is_new_key(other))
         };
-        // The longer chain serves those who trust either CA. A root is better than a certificate whose issuer is missing.
+        // Prefer the longer chain, which works for clients that trust either CA. Prefer a root to a certificate whose
+        // issuer is missing.
         let rank = |one: &&Stored| {
             let is_root = one.subject() == one.parsed.tbs_certificate().issuer();
             (is_valid(one), is_ca(&one.der), leads_on(one), is_root, preference(&one.der, now))

@@ -1,5 +1,5 @@
-//! `certificate request` and `certificate self-sign`: documents that say whose a key of the token is, signed by
-//! that key.
+//! `certificate request` and `certificate self-sign`: creates CSRs and certificates that are signed by their own
+//! subject key.
 
 use super::file::Destination;
 use super::lookup::{self, Stored};
@@ -25,7 +25,7 @@ use x509_cert::name::Name;
 use x509_cert::request::{self, CertReqInfo, ExtensionReq};
 use x509_cert::time::Validity;
 
-/// A key and whose it is.
+/// The subject key and its names.
 #[derive(clap::Args)]
 pub struct Holder {
     /// The key's label or its id.
@@ -37,7 +37,7 @@ pub struct Holder {
     /// Host names and addresses that the certificate is for [default: those of the key's certificate in the token].
     #[arg(long = "host", num_args = 1.., value_name = "NAME", value_parser = host)]
     hosts: Vec<String>,
-    /// The mechanism that signs, such as ecdsa-sha384 or sha256-rsa-pkcs-pss [default: the key's usual one].
+    /// The signing mechanism, such as ecdsa-sha384 or sha256-rsa-pkcs-pss [default: depends on the key].
     #[arg(long, short, value_name = "NAME")]
     mechanism: Option<String>,
     #[command(flatten)]
@@ -62,9 +62,9 @@ impl Holder {
         Signer::new(context, &self.key, self.mechanism.as_deref())
     }
 
-    /// The names of the options. Those that are not given come from `current`, the certificate that is being renewed.
+    /// Returns the names from the options, with defaults from `current`, the certificate being renewed.
     fn names(&self, signer: &Signer, current: Option<&Stored>, document: Document) -> Result<Names, Failure> {
-        // CAs order a request's common name as a host name, so with --host it has to be one of them.
+        // CAs treat a request's common name as a requested host name, so with `--host` it must be one of the hosts.
         let first_host = self.hosts.first().filter(|_| document == Document::Request);
         let is_host = |name: String| self.hosts.iter().any(|host| host.eq_ignore_ascii_case(&name));
         let renewed = current.filter(|current| match &self.subject {
@@ -72,7 +72,8 @@ impl Holder {
             None => first_host.is_none() || common_name(current.subject()).is_none_or(is_host),
         });
         let subject = match (renewed, &self.subject, first_host) {
-            // Also in place of an equal --subject: some programs compare names byte by byte, string types included.
+            // Reuse the old encoding even if `--subject` is equal: some programs compare names byte by byte, including
+            // string types.
             (Some(renewed), ..) => renewed.subject().clone(),
             (None, Some(subject), _) => subject.clone(),
             (None, None, Some(host)) => {
@@ -106,7 +107,7 @@ impl Holder {
     }
 
     fn subject_from_label(&self, Signer { session, key, .. }: &Signer) -> Result<Name, Failure> {
-        // A version that waits gets the certificate of the one whose place it takes.
+        // A pending key version uses the label of the version that it will replace.
         let named = session.predecessor(*key)?.unwrap_or(*key);
         let mut label = String::from_utf8_lossy(&bytes(session, named, CKA_LABEL)?).into_owned();
         if label.is_empty() {
@@ -152,7 +153,8 @@ pub fn self_sign(context: &mut Context, holder: &Holder, days: u64, ca: bool) ->
     if ca {
         extensions.push(extension(true, &KeyUsage(KeyUsages::KeyCertSign | KeyUsages::CRLSign))?);
     }
-    // What a CA has issued names its key identifier, which another program may have computed in another way.
+    // Keep the existing key identifier: issued certificates refer to it, and another program may have computed it
+    // differently.
     let kept =
         current.filter(|current| current.is_for(&signer.info)).and_then(|current| current.key_identifier());
     let identifier = kept.map_or_else(|| key_identifier(&signer.info), Ok)?;

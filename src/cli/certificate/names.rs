@@ -1,4 +1,4 @@
-//! Distinguished names and host names as text. [`subject`] reads back what [`rfc4514`] prints.
+//! Parses and formats X.509 distinguished names and host names. [`subject`] round-trips the output of [`rfc4514`].
 
 use der::asn1::Any;
 use der::oid::ObjectIdentifier;
@@ -74,7 +74,7 @@ pub fn format_name(name: &Name) -> String {
     rfc4514(&name.to_der().unwrap_or_default())
 }
 
-/// `value` is DER.
+/// Formats one `TYPE=value`. `value` is DER.
 fn format_attribute(oid: &str, value: &[u8]) -> String {
     let name = ATTRIBUTE_TYPES.iter().find(|(_, known)| *known == oid).map(|(name, _)| *name);
     let as_text = name.zip(decode_string(value)).and_then(|(name, text)| {
@@ -104,7 +104,7 @@ fn decode_string(der: &[u8]) -> Option<String> {
     }
 }
 
-/// Escapes a value (RFC 4514 §2.4). Characters that a terminal would hide or obey are written in hex.
+/// Escapes a value (RFC 4514 §2.4). Invisible and control characters are written in hex.
 fn escape(value: &str) -> String {
     let mut text = String::new();
     for (at, c) in value.char_indices() {
@@ -175,7 +175,7 @@ pub fn format_address(bytes: &[u8]) -> String {
     }
 }
 
-/// A name as RFC 4514 writes it, or as `openssl req -subj` takes it; a word without `=` is a common name.
+/// Parses a name in RFC 4514 or `openssl req -subj` form. Text without `=` is a common name.
 pub fn subject(text: &str) -> Result<Name, String> {
     let text = match text.strip_prefix('/') {
         Some(parts) => from_slash_form(parts)?,
@@ -193,7 +193,7 @@ pub fn subject(text: &str) -> Result<Name, String> {
     name.map_err(|_| "a name is such as CN=www.example.org,O=Example".into())
 }
 
-/// A character of a value, escaped if RFC 4514 gives it a meaning.
+/// Escapes a character if it is special in RFC 4514.
 fn literal(c: char) -> String {
     match c {
         ',' | '+' | '"' | '\\' | '<' | '>' | ';' | '#' | '=' => format!("\\{c}"),
@@ -235,11 +235,10 @@ fn from_slash_form(mut rest: &str) -> Result<String, String> {
     Ok(rdns.join(","))
 }
 
-/// The parts of a name between these separators, without the spaces around them. A backslash makes the character after
-/// it a plain one.
+/// Splits a name at unescaped separators and trims the parts. A backslash escapes the next character.
 fn parts(text: &str, separator: char) -> Vec<String> {
     let (mut parts, mut escaped) = (vec![String::new()], false);
-    // How long the part is without the spaces at its end.
+    // The length of the current part without trailing spaces.
     let mut length = 0;
     for c in text.chars() {
         let last = parts.len() - 1;
@@ -263,7 +262,7 @@ fn parts(text: &str, separator: char) -> Vec<String> {
     parts
 }
 
-/// The most characters of a common name (RFC 5280 §A.1).
+/// The maximum length of a common name, in characters (RFC 5280 §A.1).
 pub const LONGEST_NAME: usize = 64;
 
 /// Parses and checks one `TYPE=value`.
@@ -284,7 +283,7 @@ fn parse_attribute(part: &str) -> Result<AttributeTypeAndValue, String> {
     }
 }
 
-/// A host's name or address. A name is in the form of DNS; `*` stands for its whole first part (RFC 9525 §6.3).
+/// Validates a DNS name or IP address. A wildcard must be the entire leftmost label (RFC 9525 §6.3).
 pub fn host(text: &str) -> Result<String, String> {
     let is_part = |part: &str| {
         !part.is_empty() && part.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_'))

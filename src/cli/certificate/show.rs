@@ -1,4 +1,5 @@
-//! `certificate show`: what a certificate or a request says. Also the summary that `certificate sign` prints.
+//! `certificate show`: prints the contents of a certificate or request. Also has the summary that `certificate sign`
+//! prints.
 
 use super::file::{self, Kind};
 use super::names::{format_address, format_name, rfc4514};
@@ -32,7 +33,7 @@ struct Shown {
     valid_until: String,
     state: &'static str,
     key: String,
-    /// What the key may do, in the standard's words.
+    /// The key usage bits, by their standard names.
     key_usage: Vec<&'static str>,
     used_for: Vec<String>,
     ca: bool,
@@ -110,7 +111,7 @@ fn shown(der: &[u8], certificate: &X509Certificate<'_>) -> Shown {
     }
 }
 
-/// What a request asks for, as far as `certificate sign` takes it over.
+/// The fields of a request that `certificate sign` uses.
 #[derive(Serialize)]
 struct ShownRequest {
     #[serde(rename = "type")]
@@ -139,8 +140,8 @@ fn show_file(path: &Path) -> Outcome {
     }))
 }
 
-/// Shows a certificate or request in a file, or a certificate of the token. A file with something else in it does not hide
-/// the token's certificate of the same name.
+/// Shows a certificate or request from a file, or a certificate in the token. An unrelated file of the same name does
+/// not shadow the token's certificate.
 pub fn show(context: &mut Context, wanted: &str) -> Outcome {
     let path = Path::new(wanted);
     let (session, found) = if path.exists() && !path.is_dir() {
@@ -148,7 +149,7 @@ pub fn show(context: &mut Context, wanted: &str) -> Outcome {
             Ok(answer) => return Ok(answer),
             Err(failure) => failure,
         };
-        // Finding nothing is a result here, so that a bad file does not lead to a password prompt.
+        // Treat "not found" as success here, so that a bad file does not trigger a password prompt.
         let Ok((session, Some(found))) =
             context.find(|session| Ok(lookup::by_name_or_key(session, wanted).ok()))
         else {

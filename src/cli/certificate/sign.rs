@@ -1,4 +1,4 @@
-//! `certificate sign`: a CA's key of the token answers a request (PKCS#10) with a certificate (RFC 5280).
+//! `certificate sign`: issues a certificate (RFC 5280) for a request (PKCS#10) with a CA key in the token.
 
 use super::file::{self, Destination, Kind};
 use super::names::{host, subject};
@@ -51,13 +51,13 @@ pub struct Sign {
     /// What the certificate may be used for.
     #[arg(long = "use", num_args = 1.., value_enum, value_name = "USE", default_values = ["server", "client"])]
     uses: Vec<Use>,
-    /// Make it the certificate of a CA below this one, which signs certificates but no further CA's.
+    /// Issue an intermediate CA certificate, which can sign end-entity certificates only.
     #[arg(long, conflicts_with = "uses")]
     ca: bool,
     /// How many days it is valid; not longer than the CA's own certificate.
     #[arg(long, default_value_t = 365, value_parser = clap::value_parser!(u64).range(1..=36500))]
     days: u64,
-    /// The mechanism that signs, such as ecdsa-sha384 [default: the key's usual one].
+    /// The signing mechanism, such as ecdsa-sha384 [default: depends on the key].
     #[arg(long, short, value_name = "NAME")]
     mechanism: Option<String>,
     #[command(flatten)]
@@ -74,7 +74,7 @@ pub enum Use {
     Email,
     /// Signed programs.
     Code,
-    /// The CA's answers about revoked certificates (OCSP).
+    /// Signing OCSP responses.
     Ocsp,
 }
 
@@ -111,7 +111,7 @@ pub fn candidates(session: &Session, file: Option<&Path>) -> Result<Vec<Vec<u8>>
     Ok(values.filter_map(|value| value.bytes().map(<[u8]>::to_vec)).collect())
 }
 
-/// When a certificate ends.
+/// Returns the certificate's `notAfter` as time since the Unix epoch.
 fn end(certificate: &Certificate) -> Duration {
     certificate.tbs_certificate().validity().not_after.to_unix_duration()
 }
@@ -134,7 +134,7 @@ impl Sign {
         })
     }
 
-    /// From now on for the days that --days says, but not longer than the CA.
+    /// Returns a validity of `--days` from now, capped at the CA certificate's expiry.
     fn validity(&self, issuer: &Certificate) -> Result<Validity, Failure> {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let begin = issuer.tbs_certificate().validity().not_before.to_unix_duration();
@@ -166,7 +166,7 @@ impl Sign {
             true => KeyUsages::KeyCertSign | KeyUsages::CRLSign,
             false => KeyUsages::DigitalSignature.into(),
         };
-        // RSA keys also decrypt: older TLS clients and mail send them an encrypted key.
+        // RSA keys are also used for key transport, in older TLS and in mail.
         if !self.ca && request.public_key.algorithm.oid == RSA_ENCRYPTION {
             usage |= KeyUsages::KeyEncipherment;
         }

@@ -25,18 +25,18 @@ use x509_cert::ext::{Extension, ToExtension};
 use x509_cert::name::Name;
 use x509_cert::spki::{AlgorithmIdentifierOwned, SubjectPublicKeyInfoOwned};
 
-/// A key that signs, and its public half.
+/// A signing key and its public key.
 pub struct Signer {
     pub session: Rc<Session>,
     pub key: Handle,
     pub info: SubjectPublicKeyInfoOwned,
     usage: Usage,
-    /// The name that certificates have for `usage`.
+    /// The X.509 signature algorithm that corresponds to `usage`.
     algorithm: AlgorithmIdentifierOwned,
 }
 
 impl Signer {
-    /// Logs in, and finds the key with this label or id. `mechanism` is its usual one if none is named.
+    /// Logs in and finds the key with this label or ID. `mechanism` defaults to the key's default mechanism.
     pub fn new(context: &mut Context, name: &str, mechanism: Option<&str>) -> Result<Signer, Failure> {
         let session = context.user_session()?;
         let key = the_one(&session, name)?;
@@ -60,21 +60,21 @@ impl Signer {
         Ok(Signer { session, key, info, usage, algorithm })
     }
 
-    /// The DER of a signed document.
+    /// Signs a to-be-signed structure and returns the signed document as DER.
     pub fn signed(&self, context: &mut Context, what: &impl Encode) -> Result<Vec<u8>, Failure> {
         let what = what.to_der().map_err(unwritten)?;
         let signature = crypto::sign_document(context, &self.session, self.key, self.usage, &what)?;
         Signed::der(&what, self.algorithm.clone(), &signature).map_err(unwritten)
     }
 
-    /// The DER of a certificate.
+    /// Signs a certificate and returns its DER.
     pub fn certificate(&self, context: &mut Context, content: Content) -> Result<Vec<u8>, Failure> {
         let statement = content.statement(self.algorithm.clone())?;
         self.signed(context, &Any::from_der(&statement).map_err(unwritten)?)
     }
 }
 
-/// The error for a structure that has no DER, which none here should be.
+/// Maps a DER encoding error, which should never occur here, to a general error.
 pub fn unwritten(_: der::Error) -> Failure {
     Error::GeneralError.into()
 }
@@ -101,7 +101,7 @@ pub fn critical_without_subject(names: Extension, subject: &Name) -> Extension {
     Extension { critical: names.critical || subject.is_empty(), ..names }
 }
 
-/// The usual identifier of a key: SHA-1 of its bits (RFC 5280 §4.2.1.2).
+/// Computes the standard key identifier: SHA-1 of the public key bits (RFC 5280 §4.2.1.2).
 pub fn key_identifier(info: &SubjectPublicKeyInfoOwned) -> Result<OctetString, Failure> {
     OctetString::new(Hash::Sha1.digest(info.subject_public_key.raw_bytes()).to_vec()).map_err(unwritten)
 }

@@ -1,12 +1,12 @@
-//! When a certificate is valid, in words for `certificate list` and `doctor`, and which of several to use.
+//! Describes a certificate's validity for `certificate list` and `doctor`, and ranks the certificates of one key.
 
 use std::cmp::Reverse;
 use std::time::SystemTime;
 use strongroom_model::object::certificate::{Period, validity};
 use x509_parser::certificate::X509Certificate;
 
-/// A certificate expires soon when it has less than this left, or less than a third of its time: tools that renew
-/// certificates do so earlier.
+/// A certificate "expires soon" when its remaining time is below both this and a third of its lifetime. Renewal tools
+/// act before that.
 pub const SOON_SECONDS: i64 = 30 * 24 * 60 * 60;
 
 pub const EXPIRED: &str = "expired";

@@ -34,7 +34,8 @@ enum Algorithm {
     Pure,
 }
 
-/// The algorithms whose OID says everything (RFC 4055 §5, RFC 5758 §3.2, RFC 8017 §A.2.4, RFC 9688 §3).
+/// The signature algorithms that are fully identified by their OID (RFC 4055 §5, RFC 5758 §3.2, RFC 8017 §A.2.4, RFC
+/// 9688 §3).
 const ALGORITHMS: &[(&str, Algorithm)] = &[
     ("1.2.840.113549.1.1.11", Algorithm::Pkcs1(Hash::Sha256)),
     ("1.2.840.113549.1.1.12", Algorithm::Pkcs1(Hash::Sha384)),
@@ -56,7 +57,7 @@ const ALGORITHMS: &[(&str, Algorithm)] = &[
     ("2.16.840.1.101.3.4.3.12", Algorithm::Ecdsa(Hash::Sha3_512)),
 ];
 
-/// The algorithms that are refused for their hash.
+/// The signature algorithms that are rejected because their hash is insecure.
 const BROKEN: &[(&str, &str)] = &[
     ("1.2.840.113549.1.1.2", "MD2"),
     ("1.2.840.113549.1.1.3", "MD4"),
@@ -90,7 +91,7 @@ fn unsupported(oid: &ObjectIdentifier) -> Failure {
         .next(USE_SHA_2)
 }
 
-/// The usual name of an OID, or else its numbers.
+/// Returns the name of an OID, or its dotted form if it is unknown.
 pub fn algorithm_name(oid: &ObjectIdentifier) -> String {
     DB.by_oid(oid).map_or_else(|| oid.to_string(), str::to_owned)
 }

@@ -1,4 +1,4 @@
-//! What a command has on Linux only: tokens in files of this machine, and a login that a terminal holds.
+//! The Linux-only part of the command context: local token files and terminal logins.
 
 use super::{Context, LoggedIn};
 use crate::closed;
@@ -19,7 +19,7 @@ use strongroom_token::{Access, Login, Token};
 #[derive(Default)]
 pub(super) struct Near {
     library: Option<&'static Library>,
-    /// The login that this terminal has, once it was looked for.
+    /// This terminal's login, cached after the first lookup.
     terminal: Option<Option<Rc<Held>>>,
 }
 
@@ -31,7 +31,7 @@ impl Near {
     }
 }
 
-/// Someone who is logged in at a token of this process, for commands that need its file.
+/// A user logged in to an in-process token, for commands that need its file.
 pub struct Person {
     pub login: Arc<Login>,
     pub session: u64,
@@ -40,14 +40,14 @@ pub struct Person {
 }
 
 impl Person {
-    /// The login as the token's own functions take it.
+    /// Returns the login in the form that the token's methods take.
     pub fn access(&self) -> Access<'_> {
         Access { login: Some(&self.login), write: true, session: self.session }
     }
 }
 
 impl Context {
-    /// What tells the slot's token from others on this machine.
+    /// Returns a string that uniquely identifies the slot's token on this machine.
     pub fn token_name(&mut self) -> Result<String, Failure> {
         if let Some(remote) = self.remote_slot()? {
             return Ok(format!("{}:{}", remote.place(), remote.theirs));
@@ -56,7 +56,7 @@ impl Context {
         Ok(real_path(&path).unwrap_or(path).display().to_string())
     }
 
-    /// The login that `strongroom login` took for this terminal. The interactive mode has its own.
+    /// Returns the login that `strongroom login` stored for this terminal. Interactive mode does not use it.
     pub fn terminal(&mut self) -> Option<Rc<Held>> {
         if self.near.terminal.is_none() {
             let token = self.token_name().ok().filter(|_| !self.interactive);
@@ -65,12 +65,12 @@ impl Context {
         self.near.terminal.clone().flatten()
     }
 
-    /// From now on, only the options, the environment and the person say who acts.
+    /// Disables the terminal login, so that the user comes only from options, the environment or a prompt.
     pub fn ignore_terminal(&mut self) {
         self.near.terminal = Some(None);
     }
 
-    /// The slot's configuration. Fails if its token is at a service: then only a [`Session`] reaches it.
+    /// Returns the slot's configuration. Fails for a remote slot, which is only accessible through a [`Session`].
     pub fn slot(&mut self) -> Result<SlotConfig, Failure> {
         let id = self.slot_id();
         if let Some(remote) = self.remote_slot()? {
@@ -88,8 +88,8 @@ impl Context {
         })
     }
 
-    /// The initialised library. It ignores the slot's `defaults`, which are for programs: what a command makes is
-    /// the same in every slot.
+    /// Returns the initialised library. The slot's `defaults` are for programs and are ignored, so that commands create
+    /// the same objects in every slot.
     pub fn library(&mut self) -> Result<&'static Library, Failure> {
         if self.near.library.is_none() {
             let mut config = self.config()?.clone();
@@ -141,7 +141,7 @@ impl Context {
         Ok(token)
     }
 
-    /// Logs in at a token of this process.
+    /// Logs in to an in-process token.
     fn person(&mut self, needed: Option<Role>, new_password: bool) -> Result<Person, Failure> {
         let id = self.slot()?.id;
         let LoggedIn { session, password, .. } = self.log_in_with(needed, new_password)?;
@@ -170,7 +170,7 @@ impl Context {
         let _ = self.token_name().map(|token| terminal::end(&token));
     }
 
-    /// A new session on the slot's token, which is not at a service. Fails if the token cannot be used.
+    /// Creates a session on the slot's local token. Fails if the token cannot be used.
     pub(super) fn near_session(&mut self) -> Result<Session, Failure> {
         self.ready_token()?;
         Ok(Session::new(strongroom_token::admin::LocalSession::new(
