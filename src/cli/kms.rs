@@ -1,7 +1,7 @@
-//! `strongroom kms`: AWS KMS uses keys of the token (external key store proxy, API version 1).
+//! `strongroom kms`: lets AWS KMS use the token's keys, through an external key store (XKS) proxy, API version 1.
 //!
-//! A key store is a prefix of the path with credentials and keys of its own. All of it lies in the token ([`store`]), so
-//! every host of a cluster answers for the same stores. [`serve`] answers KMS.
+//! A key store is a URI path prefix with its own credentials and keys. All of it is stored in the token ([`store`]), so
+//! every host of a cluster serves the same key stores. [`serve`] handles the requests from KMS.
 
 mod password;
 mod serve;
@@ -26,7 +26,7 @@ use strongroom_xks::work;
 
 #[derive(clap::Subcommand)]
 pub enum Command {
-    /// Answer KMS over HTTPS, until SIGTERM.
+    /// Serve requests from KMS over HTTPS, until SIGTERM.
     Serve(serve::Serve),
     /// Make a key store, and write the file that KMS's console takes.
     CreateStore {
@@ -36,7 +36,7 @@ pub enum Command {
         /// The AWS region of the KMS that uses it, such as eu-central-1.
         #[arg(long, value_parser = region)]
         region: String,
-        /// The first part of the path that KMS asks [default: the store's name].
+        /// The prefix of the URI path that KMS requests [default: the store's name].
         #[arg(long, value_parser = prefix)]
         prefix: Option<String>,
         /// The file to write [default: NAME.json].
@@ -46,18 +46,18 @@ pub enum Command {
         #[arg(long)]
         opens_sample_proxy: bool,
     },
-    /// Make new credentials for a key store. The present ones stay valid until the next time.
+    /// Create new credentials for a key store. The current ones stay valid until the next rotation.
     RotateCredentials {
         /// The key store's name.
         store: String,
         /// The file to write [default: STORE-ACCESSKEYID.json].
         #[arg(long, value_name = "FILE", conflicts_with = "end_old")]
         out: Option<PathBuf>,
-        /// Make none, and end all but the newest now.
+        /// Do not create credentials; revoke all but the newest now.
         #[arg(long)]
         end_old: bool,
     },
-    /// Make an AES-256 key for a key store, or add one that is there.
+    /// Generate an AES-256 key for a key store, or add an existing one.
     AddKey {
         /// The key store's name.
         store: String,
@@ -84,7 +84,7 @@ pub enum Command {
     },
 }
 
-/// A text of at most `most` characters, all letters, digits or in `others`.
+/// Checks that `text` has 1 to `max_length` characters, each a letter, a digit or one of `others`.
 fn plain(text: &str, most: usize, others: &str) -> Result<String, String> {
     let allowed = |c: char| c.is_ascii_alphanumeric() || others.contains(c);
     match (1..=most).contains(&text.len()) && text.chars().all(allowed) {
@@ -97,8 +97,8 @@ fn store_name(text: &str) -> Result<String, String> {
     plain(text, 64, "-_")
 }
 
-/// KMS signs the shortest form of a path (RFC 3986 §5.2.4), and sends the one that it was given. So a path with a part that
-/// would go away never has the right signature.
+/// Parses an external key id. KMS signs the normalised path (RFC 3986 §5.2.4) but sends the original, so a path with a
+/// dot segment never has a valid signature.
 fn key_id(text: &str) -> Result<String, String> {
     match text {
         "." | ".." => Err("AWS takes it for a folder; choose another name".into()),
@@ -111,7 +111,7 @@ fn prefix(text: &str) -> Result<String, String> {
     if text.contains("//") {
         return Err("AWS takes // for /; leave one out".into());
     }
-    // The whole path, up to `v1`, has at most 128.
+    // The whole path, up to `v1`, has at most 128 characters.
     plain(text, 116, "/-_")
 }
 
@@ -132,7 +132,7 @@ fn found(view: &View, name: &str) -> Result<Store, Failure> {
     })
 }
 
-/// Makes credentials, puts them into the token, and writes the file for KMS's console.
+/// Generates credentials, stores them in the token, and writes the file for the KMS console.
 fn new_credentials(view: &View, store: &mut Store, out: Option<PathBuf>) -> Result<PathBuf, Failure> {
     let made = credentials::Credentials::new()?;
     let first = store.settings.credentials.is_empty();
@@ -141,7 +141,7 @@ fn new_credentials(view: &View, store: &mut Store, out: Option<PathBuf>) -> Resu
         false => format!("{}-{}.json", store.name, made.access_key_id),
     };
     let path = out.unwrap_or_else(|| usual.into());
-    // Before anything changes in the token: it may be there already.
+    // Write the file before changing the token: this fails if the file exists.
     write_new(&path, Contents::Secret, made.console_file(&store.settings.uri_path()).as_bytes())?;
     let stored = view.add_credentials(store, &made);
     if stored.is_err() {
@@ -200,7 +200,7 @@ fn rotate(context: &mut Context, name: &str, out: &Option<PathBuf>, end_old: boo
     ))
 }
 
-/// Why KMS cannot use this key, or could not be its only user, and what to do about it.
+/// Returns the reason and the remedy if KMS cannot use this key, or could not be its only user.
 fn misfit(view: &View, key: Handle, name: &str) -> Result<Option<(&'static str, String)>, Failure> {
     let versions = view.token.versions(view.access(), key)?;
     let Some(active) = view.encrypting_version(versions.into_iter().rev())? else {

@@ -1,5 +1,5 @@
-//! `strongroom install-library`: a command that came by `cargo install` contains the shared library, because Cargo
-//! installs programs only.
+//! `strongroom install-library`: installs the PKCS#11 library. Cargo installs only executables, so a binary from `cargo
+//! install` embeds the library.
 
 use crate::Run;
 use crate::context::Context;
@@ -38,7 +38,7 @@ impl Run for InstallLibrary {
         };
         let prefix = std::path::absolute(self.prefix.as_ref().unwrap_or(&usual)).unwrap_or(usual);
         let path = prefix.join("lib/pkcs11/libstrongroom.so");
-        // The only folders where p11-kit looks for modules: one for everybody, and one of each user.
+        // p11-kit looks for modules in only two directories: a system-wide one, and one per user.
         let modules = match prefix.starts_with("/usr") {
             true => PathBuf::from("/etc/pkcs11/modules"),
             false => base("XDG_CONFIG_HOME", ".config").unwrap_or_default().join("pkcs11/modules"),

@@ -1,4 +1,4 @@
-//! `login` and `logout`: for the interactive mode, or for a while in this terminal.
+//! `login` and `logout`: log in for the interactive mode, or for a limited time in this terminal.
 
 pub mod terminal;
 
@@ -9,7 +9,7 @@ use crate::output::{Answer, Failure, Outcome};
 use serde_json::json;
 use std::time::Duration;
 
-/// The longest time that a terminal may stay logged in: a working day.
+/// The maximum duration of a terminal login: a working day.
 const LONGEST: Duration = Duration::from_secs(12 * 3600);
 
 #[derive(clap::Args)]
@@ -22,7 +22,7 @@ pub struct LogIn {
     /// How long this terminal stays logged in: up to 12h. The interactive mode stays so until `logout`.
     #[arg(long = "for", value_name = "TIME", default_value = "15m", value_parser = time)]
     time: Duration,
-    /// Hold the login that comes by standard input. `strongroom login` starts this.
+    /// Cache the login read from standard input. Used internally by `strongroom login`.
     #[arg(long, hide = true, value_name = "TOKEN")]
     hold: Option<String>,
 }

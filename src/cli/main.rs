@@ -1,15 +1,14 @@
-//! The `strongroom` command: one file per command group, over `session` and `token`; never through
-//! `ffi`.
+//! The `strongroom` command-line tool. Each command group has one file, and uses the session and token layers directly,
+//! never the C interface.
 //!
-//! To add a group: a file with its commands and `impl Run`, a `mod` line, and a row in `commands!`
-//! below. A command answers a value (`output::Answer`), which is shown as a table or as JSON, or a
-//! sentence that says what to do next (`output::Failure`). It asks its `Context` for the token and for
-//! who is acting, and prints nothing by itself.
+//! To add a group, write a file with its commands and `impl Run`, and add a `mod` line and a row in `commands!` below.
+//! A command returns an `output::Output`, which is shown as a table or as JSON, or an `output::Failure`, which says
+//! what to do next. It gets the token and the acting user from its `Context`, and prints nothing itself.
 //!
-//! On Windows the command is only a client of a token on other hosts. What needs a token's file has `#[cfg(unix)]`, and
-//! `windows/` has what is different there.
+//! On Windows the tool is only a client of a remote token. Code that needs a token file has `#[cfg(unix)]`, and
+//! `windows/` holds the Windows-specific code.
 
-// What only Linux's commands call is unused there.
+// Code that only the Linux commands call is unused on Windows.
 #![cfg_attr(windows, allow(dead_code))]
 
 #[cfg(unix)]
@@ -142,7 +141,7 @@ impl Arguments {
     }
 }
 
-/// What every command can do.
+/// The interface that every command implements.
 pub trait Run {
     fn run(&self, context: &mut Context) -> Outcome;
 }
@@ -174,7 +173,7 @@ commands! {
     Cluster(cluster::Command) if unix,
     /// Synchronise this host's token with the cluster's other members.
     Agent(agent::Agent) if unix,
-    /// Keep keys out of the programs that use them: answer programs over a socket, or on other machines.
+    /// Run the service that isolates keys from programs, which connect over a socket or from other machines.
     Serve(serve::Serve) if unix,
     /// Look at the hosts that have the token.
     #[command(subcommand)]
@@ -225,7 +224,7 @@ commands! {
     Doctor(doctor::Doctor),
     /// List the certificates, keys and clients that expire soon; exits with 3 if any needs renewing.
     Expiring(expiring::Expiring),
-    /// Measure how much this token does in a second, with keys that it makes and destroys.
+    /// Measure the token's operations per second, with temporary keys.
     Bench(bench::Bench) if unix,
     /// Explain a PKCS#11 error, and what to do about it.
     Explain(explain::Explain),
@@ -248,9 +247,9 @@ fn main() -> ExitCode {
     output::collect_reasons();
     #[cfg(unix)]
     completion::answer();
-    // Clap's errors are shown as JSON, too, and then there are no parsed options to ask.
+    // Argument errors must be shown as JSON too, so look for the flag before parsing.
     let json = std::env::args_os().any(|word| word == "--json");
-    // Never freed: the heap wipes what it takes back, and that would take as long as a short command.
+    // Never freed: the allocator wipes freed memory, which would take as long as a short command.
     let mut description = ManuallyDrop::new(Arguments::command());
     match Arguments::from_words(&mut description, std::env::args_os()) {
         Ok(arguments) => {

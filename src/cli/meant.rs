@@ -1,10 +1,11 @@
-//! What people type first, from other tools or by guess, and the command that does it.
+//! Suggests the right command for words that users guess or know from other tools.
 
 use crate::Arguments;
 use clap::CommandFactory;
 use clap::error::{ContextKind, ContextValue, Error, ErrorKind};
 
-/// Words that are no command where they stand. A group before the word narrows it down.
+/// Pairs of an unknown subcommand and the command to suggest. An entry that starts with a group applies only in that
+/// group.
 const MEANT: &[(&str, &str)] = &[
     ("activate", "init"),
     ("add", "key create"),
@@ -82,9 +83,9 @@ const MEANT: &[(&str, &str)] = &[
     ("user rm", "user delete"),
 ];
 
-/// Names the command that was meant, in the place of the one that is spelt most alike, with all else that stood on the line.
+/// Replaces clap's spelling-based suggestion with the intended command, keeping the other arguments.
 pub fn explain(error: &mut Error, line: &[String]) {
-    // Clap says which group it was in the usage: `Usage: strongroom key [OPTIONS] <COMMAND>`.
+    // The group is taken from clap's usage line: `Usage: strongroom key [OPTIONS] <COMMAND>`.
     let usage = error.get(ContextKind::Usage).map(ToString::to_string).unwrap_or_default();
     let group = usage.split_whitespace().skip_while(|word| *word != "strongroom").nth(1);
     let group = group.filter(|word| word.chars().all(|c| c.is_ascii_lowercase()));
@@ -94,7 +95,7 @@ pub fn explain(error: &mut Error, line: &[String]) {
             let Some((_, command)) = MEANT.iter().find(|(word, _)| *word == whole) else { return };
             (typed.clone(), *command)
         }
-        // `strongroom verify` checks the token's file, and names nothing.
+        // `strongroom verify` checks the token file and takes no arguments, so `crypto verify` was probably intended.
         _ if error.kind() == ErrorKind::UnknownArgument && group == Some("verify") => {
             ("verify".to_owned(), "crypto verify")
         }

@@ -1,4 +1,4 @@
-//! `strongroom mechanism`.
+//! `strongroom mechanism`: lists and describes the supported PKCS#11 mechanisms.
 
 use crate::Run;
 use crate::context::Context;
@@ -29,7 +29,7 @@ struct Row {
     can: String,
     key_sizes: String,
     fips_approved: bool,
-    /// The switch that has to be on for the mechanism to be there, or to wrap.
+    /// The configuration switch that enables the mechanism, or enables wrapping with it.
     needs: String,
 }
 
@@ -54,7 +54,7 @@ impl From<&'static Mechanism> for Row {
     }
 }
 
-/// The words for key types in `key list --filter` and `key info`.
+/// The names of key types in `key list --filter` and `key info`.
 const KEY_TYPES: [(&str, u64); 31] = [
     ("rsa", CKK_RSA),
     ("ec", CKK_EC),
@@ -89,16 +89,16 @@ const KEY_TYPES: [(&str, u64); 31] = [
     ("blake2b-512-hmac", CKK_BLAKE2B_512_HMAC),
 ];
 
-/// The words for the larger curve of key types that have two.
+/// The names of the larger curve, for key types that cover two curves.
 const LARGER: [(&str, u64); 2] = [("ed448", CKK_EC_EDWARDS), ("x448", CKK_EC_MONTGOMERY)];
 
-/// The words for a key type; the larger curve comes last.
+/// Returns the names of a key type. The larger curve comes last.
 pub fn key_types(number: u64) -> impl DoubleEndedIterator<Item = &'static str> {
     let words = KEY_TYPES.iter().chain(&LARGER).filter(move |(_, known)| *known == number);
     words.map(|(word, _)| *word)
 }
 
-/// The key type that one of the words of [`key_types`] names, in either case.
+/// Parses a name from [`key_type_names`], ignoring case.
 pub fn key_type(word: &str) -> Option<u64> {
     let found = KEY_TYPES.iter().chain(&LARGER).find(|(known, _)| known.eq_ignore_ascii_case(word));
     found.map(|(_, number)| *number)

@@ -1,5 +1,5 @@
-//! `strongroom cluster init|join|approve|list`: hosts whose tokens hold the same. Files below `members/` have the
-//! other commands: `remove` and `rotate` (`epochs`), `status` (with `report`), `verify` and `resync` (`records`).
+//! `strongroom cluster init|join|approve|list`: manages the hosts that replicate a token. The other commands are in
+//! `members/`: `remove` and `rotate` (`epochs`), `status` (with `report`), `verify` and `resync` (`records`).
 
 mod epochs;
 mod records;
@@ -46,15 +46,15 @@ pub enum Command {
     Approve {
         /// As `cluster join` (or `clone`) shows it on the new host: compare all of it.
         fingerprint: String,
-        /// The host asks by `cluster clone`: it takes a copy of everything to a cluster of its own, and is no member
-        /// of this one.
+        /// The host ran `cluster clone`: it copies everything to a separate cluster, and does not become a member of
+        /// this one.
         #[arg(long)]
         as_clone: bool,
     },
-    /// Take a host out of the cluster. Needs an officer, on a member that stays.
+    /// Remove a host from the cluster. Needs an officer, on a member that stays.
     ///
-    /// What it writes is refused from then on, and a new epoch begins: nothing written later opens with what it has.
-    /// It keeps its own copy of what there was, and serves on alone.
+    /// Its writes are rejected from then on, and a new epoch begins: its keys cannot decrypt anything written later. It
+    /// keeps its copy of the existing data, and continues to serve alone.
     Remove {
         /// Its name or id, as `cluster list` shows it.
         #[arg(value_name = "MEMBER")]
@@ -62,7 +62,7 @@ pub enum Command {
     },
     /// Begin a new epoch: new keys for all that the members send each other. Needs an officer.
     Rotate,
-    /// The members, and hosts that ask to join. Needs no login.
+    /// List the members, and the hosts that ask to join. Needs no login.
     List,
     /// How the members do: who has what, and who lags behind. Needs no login.
     ///
@@ -92,7 +92,7 @@ impl Run for Command {
     }
 }
 
-/// How to reach the etcd that the configuration names for this slot.
+/// Returns the etcd settings of this slot.
 pub fn engine(context: &mut Context) -> Result<ClusterConfig, Failure> {
     context.slot()?.cluster.ok_or_else(|| {
         Failure::new("The configuration names no etcd for this slot.").next(
@@ -101,7 +101,7 @@ pub fn engine(context: &mut Context) -> Result<ClusterConfig, Failure> {
     })
 }
 
-/// The failure for an error of etcd or of this host.
+/// Converts an etcd error or a local error into a `Failure`.
 pub fn stopped(what: &str, stop: Stop) -> Failure {
     match stop {
         Stop::Host(error) => Failure::new(what).because(error.cause()).next(error.remedy()),
@@ -139,8 +139,8 @@ pub fn bad_name(error: Error) -> Failure {
     }
 }
 
-/// Fails if etcd has data of this token already, below the configured prefix: two clusters of one token never share
-/// a place.
+/// Fails if etcd already has data of this token under the configured prefix. Two clusters of one token must not share a
+/// prefix.
 pub fn is_free(etcd: &ClusterConfig, token: Id) -> Result<(), Failure> {
     let failed = |stop| stopped("Whether etcd has this token already is not known; nothing was made.", stop);
     if !join::holds(etcd, token).map_err(failed)? {
@@ -203,7 +203,7 @@ fn is_half_joined(context: &mut Context) -> Result<bool, Failure> {
     Ok(is_member && strongroom_replication::measured(token)?.revision == 0)
 }
 
-/// Waits until the other members know this host: they would refuse its records otherwise.
+/// Waits until the other members know this host. Until then they would reject its records.
 fn wait_until_known(
     joined: &Joined<'_>,
     etcd: &ClusterConfig,
@@ -242,8 +242,8 @@ fn read_everything(context: &mut Context, engine: &ClusterConfig) -> Outcome {
     Ok(Answer::done(sentence, json!({ "name": name, "serial": info.serial })))
 }
 
-/// Shows this host's fingerprint, and waits until an officer of a member approves it with this option. The code
-/// that the officer reads out then proves that the answer came from that member.
+/// Prints this host's fingerprint, and waits until an officer approves it on a member, with `option`. The confirmation
+/// code that the officer reads out then proves that the response came from that member.
 pub fn answered<'a>(
     joining: &'a Joining,
     etcd: &ClusterConfig,
@@ -303,8 +303,8 @@ fn approve(context: &mut Context, fingerprint: &str, as_clone: bool) -> Outcome 
     };
     let waiting = join::waiting(&engine).map_err(failed)?;
     let token = context.ready_token()?;
-    // A host that was approved and has its answer no longer asks. It is found all the same, because its officer may
-    // have missed the code.
+    // An approved host has no pending request any more. Search the members too, because the officer may have missed the
+    // code.
     let approved = token.members()?.into_iter().map(JoinRequest::of);
     let mut requests = waiting.into_iter().chain(approved);
     let request = requests.find(|request| same(&request.fingerprint(), fingerprint));
@@ -313,7 +313,8 @@ fn approve(context: &mut Context, fingerprint: &str, as_clone: bool) -> Outcome 
             "`strongroom cluster join` must be waiting on it; `strongroom cluster list` shows who asks.",
         )
     })?;
-    // If the answer was lost, an approved host may get it again. A member that others have heard of has it already.
+    // An approved host may get the response again if it was lost. A member that has published its status already has
+    // it.
     let here =
         Observer::new(token, &engine).and_then(|mut observer| observer.look()).map_err(no_member)?.members;
     if here.iter().any(|row| row.member.id == request.member.id && (row.this_host || row.status.is_some())) {

@@ -1,4 +1,4 @@
-//! Says why the token refused to change a key.
+//! Error messages for key changes that the token rejects.
 
 use super::names::argument;
 use super::state;
@@ -20,7 +20,8 @@ pub fn refused(error: Error, key: &str) -> Failure {
     }
 }
 
-/// As [`refused`], for a key that was found: its owner may be refused, too.
+/// Like [`key_change_error`], for a key that was found. Also covers keys whose attributes forbid the change even to the
+/// owner.
 pub fn refused_to(session: &Session, found: Handle, error: Error, key: &str) -> Failure {
     let owner = state::text(session, found, CKA_STRONGROOM_OWNER).ok();
     let is_own = || session.logged_in().ok().flatten().is_some_and(|user| Some(user.name) == owner);

@@ -15,24 +15,24 @@ use strongroom_token::Taken;
 use strongroom_token::backup::id_of;
 use strongroom_token::cluster::replicate::{Belonging, BelongingOutcome};
 
-/// Where a key goes, and how much of it.
+/// The destination of a key, and which of its versions to copy.
 #[derive(clap::Args)]
 pub struct KeyTo {
     #[command(flatten)]
     to: To,
-    /// This version alone, without the key's other ones.
+    /// Only this version, without the key's other versions.
     #[arg(long)]
     only: bool,
 }
 
-/// What is copied, each with the label by which the answer names it.
+/// The objects to copy, with their ids and the labels used in the output.
 struct Copies {
     handles: Vec<Handle>,
     ids: Vec<Id>,
     labels: Vec<String>,
 }
 
-/// The keys that a user calls so. If it is the version in its place, all other versions come along.
+/// Finds the keys with this name. An active version brings all its other versions with it, unless `only` is set.
 fn copies(context: &mut Context, person: &Person, key: &str, only: bool) -> Result<Copies, Failure> {
     let (session, token) = (context.session()?, context.ready_token()?);
     let mut handles = Vec::new();
@@ -66,7 +66,7 @@ fn copies(context: &mut Context, person: &Person, key: &str, only: bool) -> Resu
     Ok(Copies { handles, ids, labels })
 }
 
-/// Each name once, as the beginning of a sentence with the verb for one or for many.
+/// Joins the distinct names, and appends the singular or plural verb.
 fn listed(names: &[&String], [one, many]: [&str; 2]) -> String {
     let mut unique: Vec<&str> = Vec::new();
     for name in names {
@@ -81,7 +81,7 @@ fn listed(names: &[&String], [one, many]: [&str; 2]) -> String {
 }
 
 pub fn key(context: &mut Context, key: &str, KeyTo { to, only }: &KeyTo) -> Outcome {
-    // Says so at once if the token is at a service.
+    // Fails early if the token is behind a service.
     context.slot()?;
     let other = to.token(context)?;
     let person = context.anyone()?;

@@ -1,16 +1,17 @@
-//! Where a public key, a certificate or a wrapped key goes: into the file of --out, or to standard output.
+//! Writes a public key, a certificate or a wrapped key to the file named by --out, or to standard output.
 
 use crate::draft::{Contents, write_new};
 use crate::output::{Answer, Outcome};
 use serde_json::{Value as Json, json};
 use std::path::Path;
 
-/// Writes public data to a new file that follows the umask, or to standard output. `what` it is: "public key".
+/// Writes public data to a new file that follows the umask, or to standard output. `what` describes it, such as "public
+/// key".
 pub fn written(what: &str, path: Option<&Path>, bytes: Vec<u8>, told: impl Fn(&[u8]) -> Json) -> Outcome {
     write(what, Contents::Public, path, bytes, told)
 }
 
-/// Like [`written`], but only the owner may read the file: like a backup, it holds key material.
+/// Like [`write_public`], but only the owner may read the file, because it holds key material.
 pub fn write_wrapped_key(path: Option<&Path>, bytes: Vec<u8>, told: impl Fn(&[u8]) -> Json) -> Outcome {
     write("wrapped key", Contents::Secret, path, bytes, told)
 }

@@ -1,8 +1,8 @@
-//! `strongroom key rotate`: makes a new version of a key, and decides when it takes the old one's place.
+//! `strongroom key rotate`: creates a new version of a key, and decides when it becomes active.
 //!
-//! Programs have data that the old version encrypted, and others know a key pair by its certificate or public key, which
-//! may be in a file that the token does not know of. So unless the owner says otherwise, the key stays in its place and the
-//! new version waits beside it. In the JSON, `key` is the new version and `old` the earlier one.
+//! Programs hold data that the old version encrypted, and others know a key pair by its certificate or public key,
+//! which may be in a file outside the token. So by default the old version stays active and the new one is pending. In
+//! the JSON, `key` is the new version and `old` the previous one.
 
 use super::find::the_one;
 use super::key_stores;
@@ -68,7 +68,7 @@ impl Rotate {
             Some(next) if read(session, found, CKA_CLASS)? == Value::Ulong(CKO_SECRET_KEY) => {
                 return Err(self.already_pending(&described(session, next)?.label));
             }
-            // Also if the token has a certificate for it: any user can make one.
+            // It stays pending even if the token has a certificate for it, because any user can create one.
             Some(_) => Session::prepare_rotation,
             None if self.keeps_its_place(session, found)? => Session::prepare_rotation,
             None => rotate_routinely,
@@ -106,11 +106,11 @@ impl Rotate {
         ))
     }
 
-    /// Whether the new version has to wait. If the token has no certificate for a key that signs, the person at the
-    /// terminal is asked.
+    /// Returns whether the new version must start as pending. For a signing key without a certificate in the token,
+    /// asks the user at the terminal.
     fn keeps_its_place(&self, session: &Session, key: Handle) -> Result<bool, Failure> {
         if read(session, key, CKA_CLASS)? != Value::Ulong(CKO_PRIVATE_KEY) {
-            // The proxy for AWS KMS decrypts with the version that encrypted.
+            // The AWS KMS proxy decrypts with the version that encrypted, so its keys can be rotated at once.
             return Ok(!key_stores::lists(session, key)?);
         }
         let is_unknown = is(session, key, CKA_SIGN)? && !session.is_certified(key)?;
@@ -152,13 +152,13 @@ fn is(session: &Session, key: Handle, kind: u64) -> Result<bool, Failure> {
     Ok(read(session, key, kind)? == Value::Bool(true))
 }
 
-/// Whether a replaced version still makes something new, for programs that have it open.
+/// Returns whether a retired version can still sign, encrypt, wrap or encapsulate, for programs that have it open.
 fn is_relieved(session: &Session, key: Handle) -> Result<bool, Failure> {
     let uses = [CKA_SIGN, CKA_SIGN_RECOVER, CKA_ENCRYPT, CKA_WRAP, CKA_ENCAPSULATE];
     Ok(session.attributes(key, uses)?.contains(&Ok(Value::Bool(true))))
 }
 
-/// Says which version has which CKA_ID. Each version is given by its label and its CKA_ID.
+/// Describes which version has which CKA_ID. Each version is passed as its label and CKA_ID.
 fn id_locations(
     (label, id): (&str, &[u8]),
     (old, old_id): (&str, &[u8]),
@@ -181,7 +181,7 @@ fn id_locations(
     }
 }
 
-/// `was_active`: whether `before` was the active version, and not retired already.
+/// Builds the output of a rotation. `was_active` is false if `before` was already retired.
 fn rotation_answer(session: &Session, before: Handle, rotated: &Rotated, was_active: bool) -> Outcome {
     let (label, old) = (described(session, rotated.key)?.label, described(session, before)?.label);
     let version = rotated.version;

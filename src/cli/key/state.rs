@@ -1,4 +1,4 @@
-//! Reads a key's attributes, and says from them whether the key is in use today.
+//! Reads a key's attributes, and derives its current lifecycle state from them.
 
 pub use strongroom_model::key_state::{IN_USE, PENDING, STATE, day, state_of};
 
@@ -19,7 +19,7 @@ pub fn text(session: &Session, key: Handle, kind: AttributeType) -> Result<Strin
     Ok(String::from_utf8_lossy(&text_bytes(session, key, kind)?).into_owned())
 }
 
-/// The next step for a suspended key. Resuming one that a restore suspended would put a stolen key back into use.
+/// Returns advice for a suspended key. Resuming one that a restore suspended could put a stolen key back into use.
 pub fn suspension_advice(key: &str) -> String {
     let key = argument(key);
     format!(
@@ -36,7 +36,7 @@ pub fn text_bytes(session: &Session, key: Handle, kind: AttributeType) -> Result
     Ok(read(session, key, kind)?.bytes().unwrap_or_default().to_vec())
 }
 
-/// A day as YYYY-MM-DD.
+/// Formats a date as YYYY-MM-DD.
 pub fn shown(date: &[u8; 8]) -> String {
     let text = String::from_utf8_lossy(date);
     format!("{}-{}-{}", &text[..4], &text[4..6], &text[6..])

@@ -1,5 +1,6 @@
-//! Bring your own key. A transport key pair is made here, and its public half goes to the customer. The customer wraps
-//! their key with it (`openssl`, or `key wrap-for`, which needs no token), and `key import wrapped` imports it.
+//! Bring your own key (BYOK). A transport key pair is generated in the token, and its public key is sent to the
+//! customer. The customer wraps their key with it (`openssl`, or `key wrap-for`, which needs no token), and `key import
+//! wrapped` imports the result.
 
 use super::generate::{fresh_id, pair, template};
 use super::method::{Hashes, Method};
@@ -36,7 +37,7 @@ pub enum Command {
         #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(0..=366))]
         days: u32,
     },
-    /// Write its public half as PEM, for the one who sends a key.
+    /// Write its public key as PEM, for the sender of a key.
     Export {
         /// The transport key's label or its id.
         transport: String,
@@ -48,14 +49,14 @@ pub enum Command {
 
 #[derive(clap::Args)]
 pub struct WrapFor {
-    /// A file with the transport key's public half.
+    /// A file with the public transport key.
     transport: PathBuf,
     /// A file with the key to wrap: PEM or DER of a private key, or with --secret the key's bytes.
     key: PathBuf,
     /// The file is a secret key.
     #[arg(long)]
     secret: bool,
-    /// How the secret key stands in its file [default: binary, unless it looks like text].
+    /// How the secret key is encoded in its file [default: binary, unless it looks like text].
     #[arg(long, value_enum, requires = "secret")]
     encoding: Option<Encoding>,
     #[command(flatten)]
@@ -97,7 +98,7 @@ impl Run for Command {
 }
 
 impl WrapFor {
-    /// The transport key's public half, from its PEM file, as the token's mechanisms take it.
+    /// Reads the public transport key from its PEM file, in the form that the token's mechanisms take.
     fn transport(&self) -> Result<Arc<Key>, Failure> {
         let path = self.transport.display();
         let found = read::keys(&self.transport, &mut self.password.reader())?;

@@ -1,7 +1,7 @@
-//! Which versions of a key a command means, and how its answer names them.
+//! Selects the key versions to which a command applies, and lists them in its output.
 //!
-//! A command for the version in place means all versions. With `--only`, or when it names another version, it means that
-//! one alone.
+//! A command that names the active version applies to all versions. With `--only`, or if it names another version, it
+//! applies to that version alone.
 
 use super::state::text;
 use crate::output::{Answer, Failure};
@@ -18,15 +18,15 @@ pub struct Only {
     only: bool,
 }
 
-/// The versions that a command means, the one that it names included.
+/// The versions to which a command applies, including the named one.
 pub struct Meant {
     pub keys: Vec<Handle>,
     labels: Vec<String>,
-    /// Those that it does not mean.
+    /// The labels of the versions that are not selected.
     left: Vec<String>,
 }
 
-/// A service of before means one version, whatever it is asked.
+/// Returns `otherwise` if the service is too old for the call. Such a service always changes a single version.
 fn unless_older<T>(answer: Result<T, Error>, otherwise: T) -> Result<T, Error> {
     match answer {
         Err(Error::FunctionNotSupported) => Ok(otherwise),
@@ -52,17 +52,17 @@ impl Only {
 }
 
 impl Meant {
-    /// The key as somebody named it, with its other versions.
+    /// Joins the name that the user typed and the labels of the other selected versions.
     pub fn named(&self, key: &str) -> String {
         [&[key.to_owned()], &self.labels[1..]].concat().join(", ")
     }
 
-    /// Adds the labels of the meant versions to an answer's JSON.
+    /// Adds the labels of the selected versions to the JSON output.
     pub fn with_labels(&self, answer: Answer) -> Answer {
         answer.with("versions", self.labels.iter().cloned().map(Value::String).collect())
     }
 
-    /// Adds to an answer what it means for the other versions.
+    /// Adds to the output how the other versions are affected.
     pub fn with_versions(&self, answer: Answer) -> Answer {
         let answer = self.with_labels(answer);
         match (&self.labels[1..], &self.left[..]) {

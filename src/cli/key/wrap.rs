@@ -1,4 +1,4 @@
-//! `key wrap` and `key unwrap`: encrypt keys with keys, by the methods of CloudHSM's command.
+//! `key wrap` and `key unwrap`, with the same wrapping methods as the CloudHSM CLI.
 
 use super::find::find_one;
 use super::import::place::Placing;
@@ -46,7 +46,7 @@ pub struct Unwrap {
     /// A file with the wrapped key.
     #[arg(long = "data-path", alias = "path", value_name = "FILE")]
     path: PathBuf,
-    /// What the key is.
+    /// The type and class of the wrapped key.
     #[arg(long, value_enum, value_name = "CLASS")]
     key_type_class: KeyTypeClass,
     #[command(flatten)]

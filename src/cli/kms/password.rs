@@ -1,4 +1,4 @@
-//! Where the proxy gets each user's password.
+//! Password sources for the users of the KMS proxy.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
@@ -10,7 +10,7 @@ use strongroom_xks::accounts::PasswordSource;
 pub enum Password {
     Known(Secret),
     File(PathBuf),
-    /// A file that the service manager gives to this process alone.
+    /// A systemd credential: a file that only this process can read.
     Credential(PathBuf),
 }
 
@@ -32,7 +32,7 @@ impl PasswordSource for Password {
         }
     }
 
-    /// How the service gets a new one.
+    /// Returns advice on how to give the service a new password.
     fn remedy(&self) -> String {
         match self {
             Password::Known(_) => "Restart this service with the new one".into(),

@@ -1,4 +1,4 @@
-//! `strongroom kms serve`: logs the users in, and answers KMS until it is told to end.
+//! `strongroom kms serve`: logs the users in, and serves requests from AWS KMS until it is stopped.
 
 use super::unit;
 use crate::context::Context;
@@ -86,15 +86,15 @@ impl Serve {
         undumpable::begin()?;
         let memory = usable_memory(context.config()?.service.memory_mib);
         let tls = Tls::new(&config)?;
-        // The slot's `defaults` are for programs.
+        // The slot's `defaults` apply to PKCS#11 programs, not to the proxy.
         let slot = SlotConfig { defaults: None, ..context.slot().map_err(misconfigured)? };
         if config.users.is_empty() {
-            // The token's disk may come late, so this failure is worth a retry.
+            // The token's disk may be mounted late, so this failure is worth a retry.
             context.ready_token()?;
         }
         // Without [[kms.user]] this logs in, and retries with a wrong password would lock the user.
         let people = people(context, &config).map_err(misconfigured)?;
-        // From here on, each user is an application of its own.
+        // From here on, each user is a separate PKCS#11 application.
         context.close();
         output::log_at_once();
         let accounts = logged_in(&slot, people, &config.allowed)?;
@@ -140,7 +140,7 @@ fn logged_in(
     people: Vec<(String, Password)>,
     allowed: &[KmsAllowed],
 ) -> Result<Vec<Account>, Failure> {
-    // Never freed: threads use it to the end.
+    // Leaked, because threads use it until the process exits.
     let host: &'static Host = Box::leak(Box::new(Host::new(vec![slot.clone()])?));
     undumpable::release_removed_logs(host.tokens());
     let mut accounts = Vec::new();
@@ -150,7 +150,7 @@ fn logged_in(
         account.log_in(&password).map_err(|error| {
             let failure = Failure::new(format!("{} cannot log in: {}.", account.user, error.cause()));
             let failure = failure.next(error.remedy());
-            // Another try would lock the user.
+            // Retrying would lock the user out.
             if error == Error::PinIncorrect { failure.code(STAYS_DOWN) } else { failure }
         })?;
         accounts.push(account);
@@ -172,7 +172,7 @@ fn serve(proxy: Arc<Proxy>, address: SocketAddr) -> Outcome {
     let listener = TcpListener::bind(address).map_err(failed)?;
     let place = listener.set_nonblocking(true).and_then(|()| listener.local_addr()).map_err(failed)?;
     let room = Arc::new(Semaphore::new(CONNECTIONS));
-    // A thread for each processor, with connections of its own: none has to wake another one.
+    // One thread per CPU, each with its own connections, so that no thread has to wake another.
     for _ in 0..std::thread::available_parallelism().map_or(1, usize::from) {
         let (runtime, listener) = (runtime().map_err(failed)?, listener.try_clone().map_err(failed)?);
         let (proxy, room) = (Arc::clone(&proxy), Arc::clone(&room));

@@ -1,4 +1,4 @@
-//! The unit file for systemd: port 443 without root, and passwords as credentials.
+//! The systemd unit file of the KMS proxy. It allows port 443 without root, and passes passwords as credentials.
 
 use crate::context::Context;
 use crate::output::{Failure, notice};
@@ -8,7 +8,7 @@ use crate::service::{
 };
 use strongroom_model::config::{KmsConfig, SealConfig};
 
-/// The credential that has a user's password.
+/// Returns the name of the systemd credential that holds a user's password.
 pub fn credential(user: &str) -> String {
     format!("kms-{user}")
 }
@@ -48,7 +48,8 @@ pub fn text(context: &mut Context, config: &KmsConfig, command: &UnitCommand) ->
     ))
 }
 
-/// Names what the service needs in order to start. The configuration may get it after the unit is printed.
+/// Warns about settings that the service needs to start. These are not errors, because they can be added after the unit
+/// is printed.
 fn warn_of_missing_settings(context: &Context, config: &KmsConfig) {
     if config.certificate.is_none() || config.private_key.is_none() {
         notice(

@@ -1,8 +1,8 @@
-//! A login that lasts for a while in the terminal that asked for it (`strongroom login`).
+//! Caches a login for a limited time in the current terminal (`strongroom login`).
 //!
-//! A process of its own holds the password, in guarded memory, and gives it only to programs of the same account in the same
-//! terminal session. It ends after its time, when the session's first process ends, and at `strongroom logout`. Nothing is
-//! written into a file: the process listens at an abstract socket, which goes with it.
+//! A background process holds the password in guarded memory, and gives it only to processes of the same account in the
+//! same terminal session. It exits when the time is up, when the session leader exits, or on `strongroom logout`.
+//! Nothing is written to a file: it listens on an abstract socket, which disappears with it.
 
 use crate::identity::Held;
 use crate::output::Failure;
@@ -21,24 +21,23 @@ use std::time::{Duration, Instant, SystemTime};
 use strongroom_base::format::hex;
 use strongroom_crypto::{Hash, Secret};
 
-/// How long either side waits for the other.
+/// The read timeout on both ends of the socket.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// How long a full queue of connections is waited for. The holder's own queue is never full for long.
+/// How long to wait while the listen backlog is full. The real cache process never has a full backlog for long.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// What a program asks for.
+/// The request byte for fetching the login.
 const GIVE: u8 = b'?';
 const END: u8 = b'x';
 
-/// A terminal session: the number of its first process, and when that started. A later process with the same number is
-/// another one.
+/// A terminal session, identified by its leader's PID and start time. The start time guards against PID reuse.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Session {
     leader: u32,
     started: u64,
 }
 
-/// The fields of /proc/PID/stat behind the program's name, which may contain anything.
+/// Returns the fields of /proc/PID/stat after the program name, which may contain any character.
 fn stat(process: u32) -> Option<Vec<u64>> {
     let text = std::fs::read_to_string(format!("/proc/{process}/stat")).ok()?;
     let fields = text.rsplit_once(')')?.1.split_whitespace().skip(1);
@@ -46,7 +45,7 @@ fn stat(process: u32) -> Option<Vec<u64>> {
 }
 
 impl Session {
-    /// The session of a process. `None` if its first process has ended.
+    /// Returns the session of a process, or `None` if the session leader has exited.
     fn of(process: u32) -> Option<Session> {
         let leader = u32::try_from(*stat(process)?.get(2)?).ok().filter(|leader| *leader > 0)?;
         Some(Session { leader, started: *stat(leader)?.get(18)? })
@@ -56,7 +55,7 @@ impl Session {
         Session::of(std::process::id())
     }
 
-    /// Whether the other end is a process of this account and this session.
+    /// Checks that the socket's peer is a process of this account and this session.
     fn has(self, stream: &UnixStream) -> bool {
         socket_peercred(stream).is_ok_and(|other| {
             let process = other.pid.as_raw_nonzero().get().unsigned_abs();
@@ -64,7 +63,7 @@ impl Session {
         })
     }
 
-    /// Where the login for a token is held.
+    /// Returns the socket address of the cached login for a token.
     fn address(self, token: &str) -> io::Result<SocketAddr> {
         let (account, Session { leader, started }) = (geteuid().as_raw(), self);
         let token = hex(&Hash::Sha256.digest(token.as_bytes())[..16]);
@@ -72,7 +71,7 @@ impl Session {
     }
 }
 
-/// Any account can take the name of an abstract socket, and never accept a connection. So this does not wait long.
+/// Connects with a short timeout, because any account can bind an abstract socket name and never accept.
 fn connect_briefly(address: &SocketAddr) -> io::Result<UnixStream> {
     let name = SocketAddrUnix::new_abstract_name(address.as_abstract_name().unwrap_or_default())?;
     let socket = socket_with(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
@@ -81,7 +80,7 @@ fn connect_briefly(address: &SocketAddr) -> io::Result<UnixStream> {
     Ok(socket.into())
 }
 
-/// The process that holds the login for a token, if there is one.
+/// Connects to the process that caches the login for a token, if there is one.
 fn holder(token: &str) -> Option<UnixStream> {
     let session = Session::own()?;
     let stream = connect_briefly(&session.address(token).ok()?).ok()?;
@@ -89,7 +88,7 @@ fn holder(token: &str) -> Option<UnixStream> {
     session.has(&stream).then_some(stream)
 }
 
-/// The login that this terminal has for a token.
+/// Fetches this terminal's cached login for a token.
 pub fn held(token: &str) -> Option<Held> {
     let mut stream = holder(token)?;
     stream.write_all(&[GIVE]).ok()?;
@@ -115,7 +114,7 @@ fn received(mut from: impl Read) -> io::Result<Secret> {
 /// Ends the login that this terminal has for a token. Returns whether there was one.
 pub fn end(token: &str) -> bool {
     let Some(mut stream) = holder(token) else { return false };
-    // The other end closes after its socket is free again.
+    // The peer closes the connection only after it has released the socket name.
     stream.write_all(&[END]).and_then(|()| received(stream)).is_ok()
 }
 
@@ -143,7 +142,7 @@ pub fn hold(token: &str, login: &Held, time: Duration) -> Result<(), Failure> {
         if let Some(mut input) = child.stdin.take() {
             input.write_all(&text)?;
         }
-        // It says one byte when programs can ask for the login.
+        // The child writes one byte when it is ready for requests.
         child.stdout.take().map_or(Ok(()), |mut output| output.read_exact(&mut [0]))
     };
     started().map_err(|error: io::Error| {
@@ -157,19 +156,19 @@ pub fn hold(token: &str, login: &Held, time: Duration) -> Result<(), Failure> {
     })
 }
 
-/// Holds a login until its end. This is the process that [`hold`] starts.
+/// Serves the cached login until it ends. This runs in the process that [`hold`] starts.
 pub fn serve(token: &str, time: Duration) -> io::Result<()> {
     let (begun, until) = (Instant::now(), SystemTime::now() + time);
     // Other programs of this account can neither trace this process nor read its memory.
     set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
-    // Rust's own standard input would keep a copy.
+    // Bypass `Stdin`, whose buffer would keep a copy of the password.
     let login = received(File::from(io::stdin().as_fd().try_clone_to_owned()?))?;
     let session = Session::own().ok_or(io::ErrorKind::NotFound)?;
     let listener = UnixListener::bind_addr(&session.address(token)?)?;
     io::stdout().write_all(b"+")?;
     io::stdout().flush()?;
     let second = Timespec { tv_sec: 1, tv_nsec: 0 };
-    // One clock stands still while the machine sleeps, and the other may be set back.
+    // Check both clocks: the monotonic one stops during suspend, and the wall clock can be set back.
     while begun.elapsed() < time && SystemTime::now() < until && Session::own() == Some(session) {
         if poll(&mut [PollFd::new(&listener, PollFlags::IN)], Some(&second))? == 0 {
             continue;
@@ -180,7 +179,7 @@ pub fn serve(token: &str, time: Duration) -> io::Result<()> {
         }
         let mut asked = [0];
         match stream.read_exact(&mut asked).map(|()| asked[0]) {
-            // One that does not read has left.
+            // A write error only means that the client has gone.
             Ok(GIVE) => drop(stream.write_all(&login)),
             Ok(END) => {
                 drop(listener);

@@ -40,8 +40,8 @@ fn begun(result: Result<u32, Stop>, what: &str) -> Result<u32, Failure> {
     })
 }
 
-/// What a member may have that nobody else has, as far as it published that: since when nothing was heard of it, and how
-/// many records it had not sent yet. `None`: the others have everything.
+/// Reports changes that a member may not have replicated, from its published status: when it was last seen, and how
+/// many records it had not sent. Returns `None` if the other members have everything.
 fn left_behind(token: &Token, engine: &ClusterConfig, member: Id) -> Option<(String, u64)> {
     let overview = Observer::new(token, engine).and_then(|mut observer| observer.look()).ok()?;
     let row = overview.members.into_iter().find(|row| row.member.id == member)?;

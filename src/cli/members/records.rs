@@ -60,8 +60,8 @@ fn found(finding: Finding) -> Found {
     }
 }
 
-/// The digest of each member, and whether it is the same as this host's. `None`: not known, because the member is
-/// behind or was not heard of.
+/// Returns each member's digest, and whether it matches this host's. The match is `None` if the member is behind or has
+/// not reported.
 fn digests(overview: &Overview) -> Vec<Digest> {
     let row = |row: &strongroom_replication::status::Row| {
         let here = &overview.here.digest;

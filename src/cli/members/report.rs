@@ -1,4 +1,4 @@
-//! The report of `cluster status`: a line for each member, for people and for programs, and what is wrong.
+//! Builds the report of `cluster status`: a row for each member, as a table and as JSON, and a list of problems.
 
 use super::versions::REMEDY;
 use crate::output::{Answer, moment};
@@ -10,17 +10,17 @@ use strongroom_replication::status::{Overview, Row};
 use strongroom_replication::versions::FEATURE_LEVEL;
 use strongroom_token::store::sync_lock::{Condition, Standing};
 
-/// How many seconds a difference that may pass by itself has to last before a monitor is warned.
+/// How many seconds a possibly transient condition must last before monitoring is alerted.
 const BEHIND: u64 = 60;
 const DIFFERS: u64 = 30;
 
-/// A member, for programs.
+/// A member's status in the JSON output.
 #[derive(Serialize)]
 struct Shown {
     name: String,
     here: bool,
     state: String,
-    /// By this host's clock if a process synchronises it, else by the member's.
+    /// By this host's clock if a process replicates this host, otherwise by the member's clock.
     last_seen: String,
     revision: i64,
     lag: Option<i64>,
@@ -47,7 +47,7 @@ struct Shown {
     feature_level: Option<u32>,
 }
 
-/// A member as people see it in the table.
+/// A member's status in the table.
 #[derive(Serialize)]
 struct Line {
     name: String,
@@ -63,13 +63,13 @@ struct Line {
     version: String,
 }
 
-/// The state of the cluster, for people and for programs.
+/// The state of the cluster, for the table and the JSON output.
 pub struct Report {
     rows: Vec<Shown>,
     pub data: Value,
     head: String,
     problems: Vec<(Level, String)>,
-    /// What the table does not show: signs that this host itself is at fault, and warnings about etcd.
+    /// Lines below the table: signs that this host is at fault, and warnings about etcd.
     below: Vec<String>,
 }
 
@@ -127,7 +127,7 @@ impl Report {
         data
     }
 
-    /// One line for a monitor: the state, the reason, and numbers.
+    /// Returns one line for monitoring: the state, the reason, and performance data.
     pub fn line(&self) -> String {
         let word = self.data["state"].as_str().unwrap_or_default().to_uppercase();
         let in_step = self.rows.iter().filter(|row| row.state == "in step").count();
@@ -271,23 +271,23 @@ fn odd_one_out(overview: &Overview) -> Option<String> {
     })
 }
 
-/// For how many seconds a member has had its standing, as far as the process knows that synchronises this host.
+/// Returns for how many seconds a member has been in its current state, as observed by the local replication process.
 fn lasts(row: &Row, now: u64) -> u64 {
     match &row.seen {
-        // Without such a process nobody knows. It counts as long enough.
+        // Without such a process the duration is unknown. Treat it as long enough to alert.
         None => u64::MAX,
         Some(seen) if Some(seen.standing) == row.standing => now.saturating_sub(seen.since),
-        // That process has not noticed the new standing yet.
+        // That process has not noticed the new state yet.
         Some(_) => 0,
     }
 }
 
-/// The problems that lasted too long to pass by themselves.
+/// Returns the problems that have lasted too long to be transient.
 fn problems(overview: &Overview, now: u64) -> Vec<(Level, String)> {
     let mut found = Vec::new();
     match &overview.agent {
         None => found.push((Level::Critical, "nobody keeps this host in step".into())),
-        // An error that lasts while the host reads anew: the other members refuse what it writes.
+        // An error that persists during a resync means that the other members reject this host's writes.
         Some(agent) if !agent.connected && (agent.reading.is_none() || !agent.last_error.is_empty()) => {
             found.push((Level::Critical, format!("this host is cut off: {}", agent.last_error)));
         }
@@ -306,8 +306,8 @@ fn problems(overview: &Overview, now: u64) -> Vec<(Level, String)> {
     for row in overview.members.iter().filter(|row| !row.this_host) {
         let ago = |at: u64| now.saturating_sub(at);
         let lasts = lasts(row, now);
-        // A host that alternates between `behind` and `differs` begins a new time with each change, so the time
-        // since it was last in step counts.
+        // Alternating between `behind` and `differs` resets the timer, so use the time since the member was last in
+        // sync.
         let apart = row.seen.as_ref().filter(|seen| seen.in_step > 0);
         let apart = apart.map_or(lasts, |seen| ago(seen.in_step).max(lasts));
         let name = &row.member.name;
@@ -391,7 +391,7 @@ fn head(overview: &Overview, kept_by: Option<String>) -> String {
     format!("This host is kept in step by: {who}\netcd: {etcd}\n\n")
 }
 
-/// The program and process that synchronises this host.
+/// Describes the process that replicates this host: its program name and PID.
 fn keeper(agent: &Condition) -> String {
     let words = std::fs::read(format!("/proc/{}/cmdline", agent.pid)).unwrap_or_default();
     let mut words = words.split(|byte| *byte == 0).map(|word| String::from_utf8_lossy(word).into_owned());

@@ -1,5 +1,5 @@
-//! `strongroom cluster status`: what each member has and how far it is behind, once or repeatedly; for monitors,
-//! one line and an exit code.
+//! `strongroom cluster status`: shows each member's replication state and lag, once or repeatedly. For monitoring, it
+//! prints one line and sets the exit code.
 
 use super::report::report;
 use super::{engine, no_member};
@@ -13,13 +13,12 @@ use strongroom_base::error::Error;
 use strongroom_replication::status::{Observer, Overview};
 use strongroom_token::store::sync_lock::Standing;
 
-/// How long a single look waits for members that are behind: each reports its state once a second.
+/// How long a single check waits for lagging members. Each reports its state once a second.
 const SETTLES: Duration = Duration::from_millis(1_500);
 
 #[derive(clap::Args)]
 pub struct Status {
-    /// Again and again, until it is interrupted [default: every 2 seconds]. With --json: a line whenever
-    /// something changed.
+    /// Repeat until interrupted [default: every 2 seconds]. With --json, print a line whenever something changes.
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = "2",
         value_parser = clap::value_parser!(u32).range(1..=86_400))]
     watch: Option<u32>,
@@ -69,7 +68,7 @@ fn settled_overview(observer: &mut Observer<'_>) -> Result<Overview, Error> {
     }
 }
 
-/// Replaces the earlier text on a terminal. Returns whether standard output took it.
+/// Prints the text, clearing the screen first on a terminal. Returns whether the write succeeded.
 fn draw(text: &[u8]) -> bool {
     let parts: [&[u8]; 2] =
         if std::io::stdout().is_terminal() { [b"\x1b[H\x1b[2J", text] } else { [text, b"\n"] };

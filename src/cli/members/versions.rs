@@ -9,7 +9,7 @@ use strongroom_replication::versions::{Outdated, outdated};
 const RETIRED_VERSIONS: &str = "a key's retired versions may stay usable there";
 const LOGINS: &str = "programs that are logged in there may stay logged in";
 
-/// The commands that take a right away, and what an older member may still allow.
+/// The commands that revoke access, each with what an older member may still allow.
 const RESTRICTING_COMMANDS: [(&str, &str); 6] = [
     ("key suspend", RETIRED_VERSIONS),
     ("key set-validity", RETIRED_VERSIONS),
@@ -22,7 +22,7 @@ const RESTRICTING_COMMANDS: [(&str, &str); 6] = [
 /// What to do about an older member.
 pub const REMEDY: &str = "Update Strongroom there, and restart its agent, services and programs.";
 
-/// Names older members in a warning and in the JSON field `outdated_members`, if `command` takes a right away.
+/// If `command` revokes access, lists outdated members in a warning and in the JSON field `outdated_members`.
 pub fn warn_after(command: &str, context: &mut Context, mut answer: Answer) -> Answer {
     let Some((_, risk)) = RESTRICTING_COMMANDS.iter().find(|(name, _)| *name == command) else {
         return answer;
