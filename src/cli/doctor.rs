@@ -1,5 +1,5 @@
-//! `strongroom doctor`: looks at the installation, its files and its clients, and says what is wrong and
-//! what to do. To add a check: a function that gives [`Finding`]s, and its name in `findings`.
+//! `strongroom doctor`: checks the installation, its files and its clients, and reports problems with their remedies.
+//! To add a check, write a function that returns [`Finding`]s and call it from `findings`.
 
 #[cfg(unix)]
 mod certificates;
@@ -42,7 +42,7 @@ pub struct Doctor {
 #[serde(rename_all = "lowercase")]
 enum State {
     Ok,
-    /// Not there, and not needed.
+    /// Absent, and not required.
     None,
     Look,
     Wrong,
@@ -70,7 +70,7 @@ impl Finding {
         Finding::new(check, State::None, found)
     }
 
-    /// A finding that works, but deserves a look.
+    /// Creates a warning: something works but needs attention.
     pub fn look(
         check: impl Into<String>,
         found: impl Into<String>,
@@ -142,7 +142,7 @@ impl Run for Doctor {
     }
 }
 
-/// Whether this user can write a new file at this path. The file is removed again.
+/// Tests whether this user can create a file beside this path. The test file is removed.
 fn probe(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
     let path = path.with_extension(format!("{}.probe", std::process::id()));
     let written = File::create_new(&path).and_then(|mut file| file.write_all(bytes));
@@ -150,8 +150,8 @@ fn probe(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
     written.and(removed)
 }
 
-/// A row of the table for people. What to do about a finding that deserves a look has a row of its own below it.
-/// What is wrong is listed again after the table, with what to do.
+/// A row of the human-readable table. A warning's remedy gets an extra row below it. Errors are repeated after the
+/// table with their remedies.
 #[derive(Serialize)]
 struct Line {
     check: String,

@@ -1,5 +1,5 @@
-//! Output files. [`create_new`] never overwrites one. A [`Draft`] replaces one as a whole or not at all: whoever had it keeps
-//! the last good copy if the disk is full.
+//! Safe writing of output files. [`create_new`] never overwrites. A [`PendingFile`] replaces a file atomically, so the
+//! previous contents survive a full disk.
 
 use crate::context::Context;
 use crate::output::Failure;
@@ -96,7 +96,8 @@ fn protected_files(context: &mut Context) -> Result<Vec<(PathBuf, String)>, Fail
     Ok(files)
 }
 
-/// Whether two paths name one file, also through links. The file need not exist: SQLite's come and go.
+/// Returns whether two paths refer to the same file, following links. The file need not exist, since SQLite's side
+/// files are transient.
 fn is_same_file(one: &Path, other: &Path) -> bool {
     #[cfg(unix)]
     if let (Ok(one), Ok(other)) = (one.metadata(), other.metadata()) {
@@ -110,19 +111,19 @@ fn is_same_file(one: &Path, other: &Path) -> bool {
 }
 
 pub enum Draft {
-    /// Beside the file, which it replaces in the end.
+    /// A temporary file in the target's directory, renamed over the target on commit.
     Beside(NamedTempFile, PathBuf),
-    /// The place itself: a device or a pipe, or a file in a folder that nothing can be added to.
+    /// The target itself, written in place: a device, a pipe, or a file that cannot be replaced by a temporary file.
     Itself(File),
 }
 
 impl Draft {
-    /// A draft of a file with [`Contents::Secret`].
+    /// Starts writing a file with [`Contents::Secret`].
     pub fn new(path: &Path) -> io::Result<Draft> {
         Draft::with_contents(path, Contents::Secret)
     }
 
-    /// A draft of the file that `--out` names, unless [`check_output`] refuses it.
+    /// Starts writing the `--out` file, unless [`check_output`] rejects it.
     pub fn for_output(context: &mut Context, path: &Path, contents: Contents) -> Result<Draft, Failure> {
         check_output(context, path)?;
         Draft::with_contents(path, contents).map_err(|error| unwritable(path, &error))
@@ -136,11 +137,11 @@ impl Draft {
         if before.as_ref().is_some_and(|before| !before.is_file()) {
             return itself().map(Draft::Itself);
         }
-        // Replacing a file takes only the right to write to its folder. Here it takes the right to write the file, too.
+        // Renaming needs only write access to the directory. Require write access to the file too.
         if before.is_some() {
             OpenOptions::new().write(true).open(&path)?;
         }
-        // The draft of an existing file is private until it has that file's permissions.
+        // Keep the temporary file private until it has the existing file's permissions.
         let initially = if before.is_some() { Contents::Secret } else { contents };
         let create = |path: &Path| initially.options().create_new(true).open(path);
         let Ok(draft) = Builder::new().prefix(".strongroom-").make_in(folder_of(&path), create) else {
@@ -154,7 +155,7 @@ impl Draft {
         Ok(Draft::Beside(draft, path))
     }
 
-    /// Puts the file in its place.
+    /// Syncs the temporary file and renames it over the target.
     pub fn keep(self) -> io::Result<()> {
         match self {
             Draft::Beside(draft, path) => {

@@ -35,7 +35,7 @@ pub struct Enroll {
     /// Reach the hosts at these addresses instead of those in the line, such as behind NAT.
     #[arg(long, value_name = "HOST:PORT,…", value_delimiter = ',', value_parser = address, conflicts_with_all = ["update", "trust"])]
     hosts: Vec<Address>,
-    /// Learn the keys of the cluster's present hosts instead: after one was added or removed.
+    /// Instead of enrolling, refresh the pinned host keys from the cluster, after a host was added or removed.
     #[arg(long)]
     update: bool,
     /// Trust exactly the hosts in this line of `strongroom serve host-key` instead: after a host's key was renewed. - reads it
@@ -134,7 +134,7 @@ impl Enroll {
 
     fn answer(&self, context: &Context, file: &Path, slot: &RemoteSlot, written: &files::Written) -> Answer {
         let (id, config, key) = (slot.id, file.display().to_string(), written.key.display().to_string());
-        // An answer repeats the options that were typed by itself.
+        // The output already repeats the options that the user typed, so add only the others.
         let mut options = String::new();
         if self.machine && Config::place().as_deref() != Some(file) {
             options += &format!(" --config {}", quoted(file));
@@ -163,9 +163,10 @@ impl Enroll {
     }
 }
 
-/// How many of the line's first hosts must answer before it is used, because no checksum confirms their addresses.
+/// Returns how many of the line's first hosts must respond before it is used, because no checksum confirms their
+/// addresses.
 ///
-/// Scripts may replace addresses, which no checksum can tell from a typo. A mistyped address does not answer.
+/// Scripts may replace addresses, which a checksum cannot distinguish from a typo. A mistyped address does not respond.
 fn unconfirmed_hosts(line: &Line) -> Result<usize, Failure> {
     let count = line.invitation.hosts.len();
     match line.verdict {
@@ -184,7 +185,7 @@ fn unconfirmed_hosts(line: &Line) -> Result<usize, Failure> {
     }
 }
 
-/// Uses up the invitation.
+/// Redeems the single-use invitation.
 fn accept(line: &Line, slot: &RemoteSlot) -> Result<Identity, Failure> {
     let another = "get a new one: `strongroom serve enroll` on one of the hosts.";
     let or_typo = if line.verdict == Verdict::Unchecked { " It may also have a typo." } else { "" };
@@ -200,14 +201,14 @@ fn accept(line: &Line, slot: &RemoteSlot) -> Result<Identity, Failure> {
     })
 }
 
-/// Believes from now on the hosts that all of the slot's hosts name which answer. So a removed host cannot name itself, as long
-/// as another one answers, too.
+/// Pins the host keys that all responding hosts agree on. A removed host therefore cannot keep itself trusted, as long
+/// as another host responds.
 fn update(context: &mut Context) -> Outcome {
     let (slot, path) = &enrolled_slot(context)?;
     let (mut lists, mut failure, mut is_current) = (Vec::new(), None, false);
     for (_, answer) in hosts::ask(slot) {
         let trouble = match answer {
-            // A host that is cut off has an old list, which may still keep a removed host from naming itself.
+            // A partitioned host has a stale list, but it may still exclude a removed host.
             Ok(answer) => {
                 let trouble = answer.trouble();
                 lists.push(answer.hosts.keys);
@@ -233,8 +234,8 @@ fn update(context: &mut Context) -> Outcome {
     Ok(Answer::done(sentence, json!({ "hosts": count, "added": added, "removed": removed })))
 }
 
-/// Trusts the keys that an operator carried here. They cannot be learnt from a host: whoever has the old key could name
-/// others.
+/// Pins host keys that an operator supplied out of band. They cannot be fetched from a host: anyone with the old key
+/// could substitute others.
 fn trust(context: &mut Context, hosts: Vec<PublicKey>, force: bool) -> Outcome {
     let (slot, path) = &enrolled_slot(context)?;
     if !force && !is_answered_by(slot, path, &hosts)? {
@@ -252,7 +253,8 @@ fn trust(context: &mut Context, hosts: Vec<PublicKey>, force: bool) -> Outcome {
     Ok(Answer::done(sentence, json!({ "hosts": count, "added": added, "removed": removed })))
 }
 
-/// Whether a host with one of these keys accepts this client. The line of another token would cut the client off.
+/// Returns whether a host with one of these keys accepts this client. Pinning another token's keys would lock the
+/// client out.
 fn is_answered_by(slot: &RemoteSlot, path: &Path, hosts: &[PublicKey]) -> Result<bool, Failure> {
     let mut identity = read(path)?;
     identity.hosts = hosts.to_vec();
@@ -275,7 +277,7 @@ fn read(path: &Path) -> Result<Identity, Failure> {
     Identity::read(path).map_err(|error| Failure::new(format!("{error}.")))
 }
 
-/// Writes other host keys into the client's file. Returns how many there are, how many are new, and how many are gone.
+/// Replaces the pinned host keys in the identity file. Returns the total, added and removed counts.
 fn replace_hosts(path: &Path, hosts: Vec<PublicKey>) -> Result<(usize, usize, usize), Failure> {
     let mut identity = read(path)?;
     let added = hosts.iter().filter(|key| !identity.hosts.contains(key)).count();

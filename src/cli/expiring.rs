@@ -45,10 +45,10 @@ struct Row {
     id: String,
 }
 
-/// What was found in all slots.
+/// The results of checking all slots.
 #[derive(Default)]
 struct Survey {
-    /// With the numbers of their slots.
+    /// The items, each with its slot ID.
     items: Vec<(u64, Item)>,
     /// The slots whose private objects were not visible.
     without_login: Vec<String>,
@@ -104,7 +104,7 @@ fn row(slot: u64, Item { kind, name, id, lifetime, is_replaced }: Item, now: Sys
     Row { slot, kind, name, state, expires: moment(lifetime.end), when: lifetime.relative_end(now), id }
 }
 
-/// The slot of --slot, or else all that have a token.
+/// Returns the slot named by `--slot`, or else all slots that have a token.
 fn slots(context: &mut Context) -> Result<Vec<u64>, Failure> {
     if let Some(slot) = context.options.slot {
         return Ok(vec![slot]);
@@ -127,7 +127,7 @@ fn survey(context: &mut Context, now: SystemTime) -> Result<Survey, Failure> {
     for &slot in &slots {
         let mut items = Vec::new();
         context.options.slot = Some(slot);
-        // A password is for one token. At the others it would count as a wrong attempt.
+        // Use the password only for the selected slot. On other tokens it would count as a failed login.
         let checked = check_slot(context, slot == selected, now, &mut items);
         context.options.slot = given;
         let is_locked_out =

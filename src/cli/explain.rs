@@ -1,4 +1,4 @@
-//! `strongroom explain`: the codes of `error.rs`, for people.
+//! `strongroom explain`: describes PKCS#11 error codes and their remedies.
 
 use crate::Run;
 use crate::context::Context;
@@ -62,7 +62,7 @@ fn find_within(text: &str) -> Option<Error> {
     named.or_else(|| words.iter().rev().find_map(|word| find(word)))
 }
 
-/// The rules against attacks, by the code with which they refuse a call.
+/// The key protection rules, grouped by the error code that they return.
 const RULES: [(Error, &[Rule]); 5] = [
     (
         Error::KeyFunctionNotPermitted,
@@ -81,7 +81,7 @@ struct Broken {
     loosened_by: &'static str,
 }
 
-/// One code, with the rules that may be the cause.
+/// Describes one code, with the rules that may have caused it.
 fn one(error: Error) -> Answer {
     let rules = RULES.iter().find(|(code, _)| *code == error).map_or(&[][..], |(_, rules)| rules);
     let broken = rules.iter().map(|rule| Broken { rule: rule.says(), loosened_by: rule.switch().name() });
@@ -104,7 +104,7 @@ struct WithRules {
     rules: Vec<Broken>,
 }
 
-/// A row for a list of codes. It leaves out what to do, to fit a terminal; the answer about a single code has it.
+/// A row in a list of codes. It omits the remedy to fit a terminal; the output for a single code includes it.
 #[derive(Serialize)]
 struct Line {
     name: &'static str,

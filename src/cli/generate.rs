@@ -1,4 +1,5 @@
-//! `strongroom completions` and `strongroom man`, made from the command line's own description.
+//! `strongroom completions` and `strongroom man`: generates shell completions and manual pages from the clap
+//! definitions.
 
 use crate::completion;
 use crate::context::Context;
@@ -11,14 +12,14 @@ use std::path::PathBuf;
 
 #[derive(clap::Args)]
 pub struct Completions {
-    /// The shell that reads them.
+    /// The shell to generate completions for.
     #[arg(value_enum)]
     shell: Shell,
 }
 
 #[derive(clap::Args)]
 pub struct Man {
-    /// Write a page for each command into this folder.
+    /// Write a page for each command into this directory.
     #[arg(long, value_name = "FOLDER")]
     out: Option<PathBuf>,
 }

@@ -1,4 +1,4 @@
-//! The hosts of a slot, as this client finds them: which answer, how far away they are, and what is wrong.
+//! Client-side health check of a slot's hosts: reachability, round-trip time and partition state.
 
 use crate::context::unreached;
 use crate::output::{Answer, Failure, Outcome};
@@ -8,17 +8,17 @@ use strongroom_client::admin::Session;
 use strongroom_model::config::{Address, RemoteSlot};
 use strongroom_model::token::Hosts;
 
-/// So many calls are timed, and the quickest counts.
+/// The number of timed calls per host. The fastest is reported.
 const TRIPS: usize = 5;
 
-/// A host that answers.
+/// The status of a host that responded.
 pub struct Answering {
     pub hosts: Hosts,
-    /// How long a call takes that does nothing.
+    /// The round-trip time of a trivial call.
     pub trip: Duration,
 }
 
-/// Asks all hosts at the same time, so that several that are away take no longer than one.
+/// Probes all hosts in parallel, so that the timeouts of unreachable hosts overlap.
 pub fn ask(slot: &RemoteSlot) -> Vec<(&Address, Result<Answering, Failure>)> {
     std::thread::scope(|scope| {
         let asked =
@@ -47,7 +47,7 @@ impl Answering {
         self.trip.as_micros() as f64 / 1000.0
     }
 
-    /// What is wrong although it answers.
+    /// Returns a failure if the host responds but is partitioned from its cluster.
     pub fn trouble(&self) -> Option<Failure> {
         self.hosts.is_cut_off.then(|| {
             Failure::new(
@@ -61,14 +61,14 @@ impl Answering {
 #[derive(Serialize)]
 struct Host {
     host: String,
-    /// Its name in its cluster.
+    /// The host's member name in its cluster.
     member: String,
     state: &'static str,
-    /// How long a call takes that does nothing.
+    /// The round-trip time of a trivial call.
     milliseconds: Option<f64>,
 }
 
-/// What `serve status` shows on a client. Fails if something is wrong with a host.
+/// Implements `serve status` on a client. Fails if any host is unreachable or partitioned.
 pub fn status(slot: &RemoteSlot) -> Outcome {
     let (mut rows, mut troubles) = (Vec::new(), Vec::new());
     for (address, answer) in ask(slot) {

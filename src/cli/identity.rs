@@ -1,17 +1,17 @@
-//! Who acts, and where passwords come from: an option, the environment, or the terminal.
+//! Determines which user runs a command, and reads passwords from options, the environment or the terminal.
 //!
-//! | whose | option | variable |
+//! | password | option | variable |
 //! |---|---|---|
-//! | anyone's, name and all | | `STRONGROOM_PIN` (`name:password`), `STRONGROOM_ROLE` (`CU`, `CO`) |
+//! | any user's, with the name | | `STRONGROOM_PIN` (`name:password`), `STRONGROOM_ROLE` (`CU`, `CO`) |
 //! | an officer's | `--officer-password-file`, `--officer-password-fd` | `STRONGROOM_OFFICER_PASSWORD` |
 //! | a crypto user's | `--password-file`, `--password-fd` | `STRONGROOM_PASSWORD` |
-//! | the new one that an officer gives | `--password-file`, `--password-fd` | `STRONGROOM_PASSWORD` |
-//! | the new one of one's own | `--new-password-file` | `STRONGROOM_NEW_PASSWORD` |
-//! | at the other token of `replicate` | `--to-password-file` | `STRONGROOM_DESTINATION_PIN` |
-//! | at the token that `key import pkcs11` takes from | | `STRONGROOM_FROM_PIN` |
-//! | of a file of keys | `--key-password-file`, `--key-password-fd` | `STRONGROOM_KEY_PASSWORD` |
+//! | a new one that an officer assigns | `--password-file`, `--password-fd` | `STRONGROOM_PASSWORD` |
+//! | the user's own new one | `--new-password-file` | `STRONGROOM_NEW_PASSWORD` |
+//! | for the destination token of `replicate` | `--to-password-file` | `STRONGROOM_DESTINATION_PIN` |
+//! | for the source token of `key import pkcs11` | | `STRONGROOM_FROM_PIN` |
+//! | of a key file | `--key-password-file`, `--key-password-fd` | `STRONGROOM_KEY_PASSWORD` |
 //!
-//! A password that none of them has is that of `strongroom login`, or is asked for at the terminal. The user's name decides their role.
+//! Otherwise the password comes from `strongroom login` or a prompt. The user's name determines the role.
 
 #[cfg(unix)]
 use crate::context::Person;
@@ -41,10 +41,10 @@ pub struct Identity {
     /// Who runs the command [default: the slot's default officer or user, as the command needs].
     #[arg(long, alias = "officer", global = true, value_name = "NAME")]
     pub user: Option<String>,
-    /// The role of that user. Stands before the command; the name is enough, too.
+    /// That user's role. Goes before the subcommand; not needed if the user is named.
     #[arg(long, value_enum, value_name = "CU|CO")]
     pub role: Option<RoleName>,
-    /// A file with that user's password; where an officer gives somebody a password, the new one.
+    /// A file with that user's password, or with the new password when an officer assigns one.
     #[arg(long, global = true, value_name = "FILE")]
     pub password_file: Option<PathBuf>,
     /// An open file descriptor with that user's password.
@@ -78,13 +78,13 @@ impl From<RoleName> for Role {
     }
 }
 
-/// A login that this terminal has (`strongroom login`).
+/// The credentials that `strongroom login` stored for this terminal.
 pub struct Held {
     pub name: String,
     pub password: Secret,
 }
 
-/// A role in a sentence.
+/// Returns a role's name for use in messages.
 pub fn noun(role: Role) -> &'static str {
     match role {
         Role::User => "a crypto user (CU)",
@@ -167,10 +167,10 @@ fn of_option(file: Option<&Path>, descriptor: Option<u32>) -> Option<Result<Secr
     file_of_option(file, descriptor).map(|path| of_file(&path?))
 }
 
-/// Set when nobody can answer: the shell completes a line.
+/// Whether password prompts are disabled, as during shell completion.
 static IS_SILENT: AtomicBool = AtomicBool::new(false);
 
-/// From now on, a password that is not at hand is a failure, and no question.
+/// Disables prompts, so that a missing password is an error.
 pub fn ask_nobody() {
     IS_SILENT.store(true, Ordering::Relaxed);
 }
@@ -186,8 +186,8 @@ pub fn ask(prompt: &str, instead: &str) -> Result<Secret, Failure> {
     })
 }
 
-/// Asks for a new password, and for its confirmation if it has one of these `lengths` in bytes. After a mistake it asks again.
-/// `instead` names what a script can give.
+/// Prompts for a new password with a length in `lengths` bytes, and for its confirmation. Retries after a mistake.
+/// `instead` names the non-interactive alternatives.
 #[cfg(unix)]
 pub fn ask_new(prompt: &str, instead: &str, lengths: RangeInclusive<usize>) -> Result<Secret, Failure> {
     const MAX_ATTEMPTS: usize = 3;
@@ -217,13 +217,13 @@ pub fn password_lengths(slot: &SlotConfig) -> RangeInclusive<usize> {
     slot.min_pin_length..=MAX_PIN_LENGTH
 }
 
-/// The password of a file of keys. The flag is true if the user typed it.
+/// Returns the password of a key file, and whether it was typed at a prompt.
 pub fn password_of_keys(
     file: Option<&Path>,
     descriptor: Option<u32>,
     keys: &Path,
 ) -> Result<(Secret, bool), Failure> {
-    // Here an empty password is a password, too.
+    // An empty password is valid for a key file.
     if let Some(path) = file_of_option(file, descriptor) {
         return Ok((read_password(&path?)?, false));
     }
@@ -264,7 +264,7 @@ impl Identity {
         }
     }
 
-    /// The variable that the password of whoever acts comes from, if no option gives one.
+    /// Returns the environment variable that supplies the acting user's password, if no option does.
     fn source(&self, role: Role, new_password: bool) -> Option<&'static str> {
         let own = !new_password && (self.password_file.is_some() || self.password_fd.is_some());
         let officers = self.officer_password_file.is_some() || self.officer_password_fd.is_some();
@@ -275,7 +275,7 @@ impl Identity {
         Some(name).filter(|name| !given && variable(name).is_some())
     }
 
-    /// Whether an option or a variable gives the password of whoever acts.
+    /// Returns whether an option or variable supplies the acting user's password.
     pub fn gives_password(&self, needed: Option<Role>, new_password: bool) -> bool {
         let own = !new_password && (self.password_file.is_some() || self.password_fd.is_some());
         let officers = self.officer_password_file.is_some()
@@ -290,8 +290,8 @@ impl Identity {
         own || of_role || pin().is_some()
     }
 
-    /// Whether the options or the environment name a user, or give the password of the one who acts by default. That is a
-    /// crypto user unless a role is given, so an exported officer's password alone does not count.
+    /// Returns whether the options or environment name a user, or supply the default user's password. The default is a
+    /// crypto user unless a role is specified, so an exported officer password alone does not count.
     pub fn is_at_hand(&self) -> bool {
         let role = self.role.map(Role::from).or_else(|| role_of_environment().ok().flatten());
         self.user.is_some() || self.gives_password(role.or(Some(Role::User)), false)
@@ -308,12 +308,13 @@ impl Identity {
         self.password_again(&person.password, person.login.role, &person.login.name)
     }
 
-    /// The password of a user who is logged in: the one that was `given`, if this command asked for it.
+    /// Returns a logged-in user's password: `supplied` if this command already read it, else from an option, variable
+    /// or prompt.
     pub fn password_again(&self, given: &Option<Secret>, role: Role, name: &str) -> Result<Secret, Failure> {
         given.clone().map_or_else(|| self.password(role, name, false), Ok)
     }
 
-    /// The first password of a token's first officer.
+    /// Reads the initial password of a token's first officer.
     #[cfg(unix)]
     pub fn first_password(&self, slot: &SlotConfig) -> Result<Secret, Failure> {
         // Each descriptor is read only once: it is empty afterwards.
@@ -341,8 +342,8 @@ impl Identity {
         ask_new(&format!("Password for the officer {name}"), instead, password_lengths(slot))
     }
 
-    /// A new password. `own`: the user changes their own password. Then the options and variables without `new` in
-    /// their names hold the present one, and are not used here.
+    /// Reads a new password. `own` means that users change their own password; the options and variables without `new`
+    /// in their names then hold the current one and are not used.
     #[cfg(unix)]
     pub fn new_password(
         &self,
@@ -369,7 +370,7 @@ impl Identity {
     }
 }
 
-/// The user who is to act.
+/// The user who runs the command.
 struct Actor {
     name: String,
     role: Role,
@@ -377,7 +378,7 @@ struct Actor {
     password: Option<Secret>,
 }
 
-/// The acting user if nobody is named.
+/// Returns the default user for a role.
 fn usual(session: &Session, role: Role) -> Result<String, Failure> {
     session.usual_user(role)?.ok_or_else(|| {
         Failure::new(format!("The service lets this account log in as nobody who is {}.", noun(role)))
@@ -385,7 +386,8 @@ fn usual(session: &Session, role: Role) -> Result<String, Failure> {
     })
 }
 
-/// The user whom the options, the environment or the terminal's login name, for a command that needs this role.
+/// Resolves the acting user from the options, the environment or the terminal login, for a command that needs this
+/// role.
 fn actor(
     identity: &Identity,
     session: &Session,
@@ -436,7 +438,7 @@ fn actor(
     Ok(Actor { name, role: user.role, password })
 }
 
-/// Logs in the user who is to act. In the interactive mode, an earlier login stays.
+/// Logs in the acting user. In interactive mode, an existing login is reused.
 pub fn log_in(context: &mut Context, needed: Option<Role>, new_password: bool) -> Result<LoggedIn, Failure> {
     let session = context.session()?;
     if let Some(user) = session.logged_in()? {
@@ -468,7 +470,7 @@ pub fn log_in(context: &mut Context, needed: Option<Role>, new_password: bool) -
     }
     session.login(role, &*name, password.clone()).map_err(|error| match error {
         Error::PinIncorrect if is_held => {
-            // Only one wrong attempt is counted, whatever comes after it.
+            // Discard the stale login, so that it causes only one failed attempt.
             context.end_terminal_login();
             Failure::new(format!("{name} has another password since `strongroom login`. This terminal is logged out."))
                 .next("`strongroom login` with the new one.")
@@ -489,7 +491,7 @@ pub fn log_in(context: &mut Context, needed: Option<Role>, new_password: bool) -
     Ok(LoggedIn { session, user: User { name, role }, password })
 }
 
-/// The failure for an officer who cannot log in, with a way out that needs no other officer.
+/// Builds the failure for a locked officer, with a recovery procedure that needs no other officer.
 fn locked_officer(session: &Session, name: &str) -> Failure {
     let limit = session.rules().map_or(1, |rules| rules.max_failures + 1);
     Failure::new(format!(
@@ -503,8 +505,8 @@ fn locked_officer(session: &Session, name: &str) -> Failure {
     ))
 }
 
-/// The failure for a wrong password. Without `is_named` it advises to name the user: more attempts by a user who
-/// forgot to would lock somebody else. `source` is the variable that the password is from.
+/// Builds the failure for a wrong password. Unless `is_named`, it suggests `--user`: further attempts could lock out
+/// the default user instead. `source` is the variable that supplied the password.
 fn wrong_password(
     session: &Session,
     (name, role): (&str, Role),

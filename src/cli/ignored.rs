@@ -24,7 +24,7 @@ pub struct CommandLine {
 }
 
 impl CommandLine {
-    /// `root` must be the description that produced `matches`.
+    /// Extracts the explicitly passed arguments. `root` must be the command that produced `matches`.
     pub fn new(root: &Command, matches: &ArgMatches) -> CommandLine {
         let (mut line, mut names) = (CommandLine::default(), Vec::new());
         let (mut command, mut matches) = (root, matches);
@@ -251,7 +251,8 @@ enum Status {
 
 static OPTIONS: Mutex<BTreeMap<String, Status>> = Mutex::new(BTreeMap::new());
 
-/// Starts a command, and warns by [`RULES`]. That happens at once, because a service never reaches its end.
+/// Resets the state for a new command and prints the warnings from [`RULES`]. They are printed at once, because a
+/// service never finishes.
 pub fn begin(line: &CommandLine) {
     *locked(&OPTIONS) = line.arguments.keys().map(|name| (name.clone(), Status::Given)).collect();
     for rule in RULES {
@@ -262,8 +263,8 @@ pub fn begin(line: &CommandLine) {
     report();
 }
 
-/// Records whether an option such as `--aad` has an effect. [`report`] warns of it if it was given, and no call found it used:
-/// an option that applies to one of several files is not ignored.
+/// Records whether an option such as `--aad` had an effect. [`report`] warns if it was passed and no call marked it as
+/// used, so an option that applies to one of several files causes no warning.
 pub fn unless(is_used: bool, option: &str, reason: &str) {
     match locked(&OPTIONS).get_mut(option) {
         Some(status) if is_used => *status = Status::Settled,

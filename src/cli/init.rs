@@ -1,4 +1,4 @@
-//! `strongroom init`: makes a token with an officer and a user in one step, and says what to do first.
+//! `strongroom init`: creates a token with an officer and a crypto user in one step, and suggests first commands.
 
 use crate::cluster::{PolicyName, activate_without_user, activated, label, policy, threshold};
 use crate::context::Context;
@@ -27,8 +27,8 @@ pub struct Init {
     /// The token's label, which programs show; at most 32 bytes.
     #[arg(long, default_value = "strongroom", value_parser = label)]
     label: String,
-    /// What an officer's new password for a user does to the user's keys; for good. With `quorum`, only the first officer
-    /// is created [default: the configuration's, which is keeps unless it says otherwise].
+    /// What a password reset does to the user's keys; cannot be changed later. With `quorum`, only the first officer is
+    /// created [default: the configuration's, which is keeps unless it says otherwise].
     #[arg(long, value_enum, value_name = "POLICY")]
     reset_policy: Option<PolicyName>,
     /// With `quorum`: how many officers reset a password together [default: 2].
@@ -46,14 +46,14 @@ Who may give a user a new password, and what happens to the user's keys? This ca
   destroys  Any one officer. The user's private keys are destroyed.
 ";
 
-/// What a new user does first.
+/// The first commands suggested to a new user.
 const NEXT: &str = "\
 strongroom key create signing
 strongroom crypto sign signing --data \"a contract\" --out contract.sig
 strongroom crypto verify signing --data \"a contract\" --signature-path contract.sig";
 
 impl Init {
-    /// If the slot has a token: the answer for --skip-existing, else a failure.
+    /// Handles an existing token: returns the output for `--skip-existing`, and fails without that option.
     fn existing(&self, context: &mut Context) -> Result<Option<Answer>, Failure> {
         let token = context.token()?;
         let Some(info) = token.info().ok().filter(|info| !info.serial.is_empty()) else { return Ok(None) };
@@ -106,7 +106,7 @@ impl Run for Init {
             ));
         }
         let password = identity.new_password(&slot, None, user, false).and_then(fits)?;
-        // The question comes after the passwords, so that input which was prepared for their prompts cannot answer it.
+        // Ask after the passwords, so that input prepared for their prompts is not consumed by this one.
         let asks = slot.reset_policy == ResetPolicy::Keeps && !context.options.json && is_typing(&identity);
         let reset_policy = match given_policy {
             Some(given) => given,
@@ -143,7 +143,8 @@ impl Run for Init {
     }
 }
 
-/// Whether a person types at least one of the two passwords. A script that gives both is asked nothing, even at a terminal.
+/// Returns whether at least one password is typed at a prompt. A script that supplies both is never prompted, even on a
+/// terminal.
 fn is_typing(identity: &Identity) -> bool {
     ask::is_somebody_there()
         && !(has_user_password(identity) && identity.gives_password(Some(Role::Officer), true))
@@ -153,7 +154,7 @@ fn has_user_password(identity: &Identity) -> bool {
     identity.gives_password(Some(Role::User), false) || variable("STRONGROOM_NEW_PASSWORD").is_some()
 }
 
-/// An empty answer, or the end of the input, chooses the default.
+/// Prompts for the reset policy. An empty line or end of input selects the default.
 fn ask_reset_policy() -> Result<ResetPolicy, Failure> {
     tell(POLICIES);
     loop {

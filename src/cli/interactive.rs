@@ -86,7 +86,7 @@ fn candidates(root: &clap::Command, before: &str, begun: &str) -> Vec<Pair> {
     words.into_iter().map(|word| Pair { display: word.clone(), replacement: word + " " }).collect()
 }
 
-/// The file of earlier lines: `$XDG_STATE_HOME/strongroom/history`.
+/// Returns the path of the history file, `$XDG_STATE_HOME/strongroom/history`.
 fn history() -> Option<PathBuf> {
     let home = || config::variable("HOME").map(|home| PathBuf::from(home).join(".local/state"));
     let folder = config::variable("XDG_STATE_HOME").map(PathBuf::from).or_else(home)?.join("strongroom");
@@ -140,15 +140,15 @@ impl Run for Interactive {
             }
         }
         if let Some(path) = &history {
-            // A user whose history cannot be written works without it.
+            // Failing to save the history is not an error.
             let _ = editor.save_history(path);
         }
-        // A person at the prompt has seen each failure. A script has only the exit code.
+        // An interactive user has already seen each failure. A script has only the exit code.
         if any_failed && !ask::is_somebody_there() { Err(Failure::reported()) } else { Ok(Answer::silence()) }
     }
 }
 
-/// The description of all commands, for completion.
+/// Builds the clap command tree, for completion.
 fn built() -> clap::Command {
     let mut command = Arguments::command();
     command.build();
@@ -183,7 +183,7 @@ fn command_outcome(arguments: &Arguments, context: &mut Context, base: &Options)
     arguments.execute(context)
 }
 
-/// The options of a line, completed by those that `strongroom interactive` was started with.
+/// Merges a line's options with those that `strongroom interactive` was started with. The line's take precedence.
 fn merged(base: &Options, mut line: Options) -> Options {
     line.config = line.config.or_else(|| base.config.clone());
     line.slot = line.slot.or(base.slot);

@@ -1,4 +1,4 @@
-//! `strongroom key`: make, import, wrap and list keys, and say who may use them.
+//! `strongroom key`: creates, imports, wraps, lists and shares keys.
 
 mod algorithm;
 pub mod attributes;
@@ -73,7 +73,7 @@ pub enum Command {
     Unwrap(wrap::Unwrap),
     /// Change an attribute of a key of yours; an officer says which keys are trusted.
     SetAttribute(attributes::SetAttribute),
-    /// Write the public half of a key pair as PEM.
+    /// Write the public key of a key pair as PEM.
     #[command(visible_alias = "export")]
     GenerateFile {
         /// The key's label or its id.
@@ -89,14 +89,14 @@ pub enum Command {
     Info {
         /// The key's label or its id (CKA_UNIQUE_ID).
         key: String,
-        /// Which of the keys of that name [default: private or secret].
+        /// The key class, if several keys have that name [default: private or secret].
         #[arg(long, value_parser = attributes::class)]
         class: Option<u64>,
     },
     /// Let other users use a key of yours, with all its versions; they can do nothing else with it.
     #[command(override_usage = "strongroom key share [OPTIONS] <KEY> <NAME>...")]
     Share(Sharing),
-    /// End other users' use of a key of yours.
+    /// Revoke other users' access to a key of yours.
     #[command(override_usage = "strongroom key unshare [OPTIONS] <KEY> <NAME>...")]
     Unshare(Sharing),
     /// Give a key of yours to another owner, with all its versions, public keys and certificates.
@@ -111,9 +111,10 @@ pub enum Command {
     },
     /// Copy a key to a clone of this token, a cluster that was made as a copy of this one.
     ///
-    /// All versions go with it, with their public keys and certificates.
+    /// All versions are copied, with their public keys and certificates.
     ///
-    /// Its owner does, or an officer, who names it by its id. The owner and those it is shared with must be there.
+    /// Run it as the key's owner, or as an officer, who names the key by its id. The owner and the users it is shared
+    /// with must exist in the clone.
     #[cfg(unix)]
     Replicate {
         /// The key's label or its id.
@@ -174,7 +175,7 @@ impl Run for Command {
 }
 
 impl Command {
-    /// The subcommands that work on keys of the token.
+    /// Runs the subcommands that need a crypto user's session.
     fn of_person(&self, context: &mut Context) -> Outcome {
         let session = context.user_session()?;
         let is_for_terminal = !context.options.json && std::io::stdout().is_terminal();

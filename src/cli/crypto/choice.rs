@@ -1,4 +1,4 @@
-//! Which key an operation takes: by label, CKA_ID or CKA_UNIQUE_ID.
+//! Selects the key for an operation by label, `CKA_ID` or `CKA_UNIQUE_ID`.
 
 use crate::key::find;
 use crate::output::Failure;
@@ -24,7 +24,7 @@ pub struct KeyChoice {
     key_id: Option<Bytes>,
 }
 
-/// The classes of keys that can do the work. A private key is left out where its public half can do it.
+/// Returns the key classes that can perform the operation. Public-key operations exclude private keys.
 fn classes(purpose: Purpose) -> [u64; 2] {
     match purpose {
         Purpose::Sign | Purpose::Decrypt => [CKO_PRIVATE_KEY, CKO_SECRET_KEY],
@@ -41,7 +41,7 @@ fn verb(purpose: Purpose) -> &'static str {
     }
 }
 
-/// The half of this class that belongs to the same key pair, if the token has it and the user sees it.
+/// Returns the key of this class from the same key pair, if it exists and is visible to the user.
 pub fn other_half(session: &Session, half: u64, class: u64) -> Result<Option<u64>, Failure> {
     let info = session.attributes(half, [CKA_PUBLIC_KEY_INFO])?.pop();
     let Some(Ok(info)) =
@@ -54,8 +54,8 @@ pub fn other_half(session: &Session, half: u64, class: u64) -> Result<Option<u64
 }
 
 impl KeyChoice {
-    /// The handle of the one key with this label and id, of a class that can do the work. If a public key could,
-    /// and only the private one has that label and id, its public half is taken.
+    /// Finds the single matching key of a class that can perform the operation. For a public-key operation where only
+    /// the private key matches, returns its public key.
     pub fn find(&self, session: &Session, purpose: Purpose) -> Result<u64, Failure> {
         let Some(name) = &self.name else {
             let text = |text: &String| Value::Bytes(text.clone().into_bytes());
@@ -93,7 +93,7 @@ impl KeyChoice {
         }
     }
 
-    /// The key's name in a sentence.
+    /// The key's name for messages.
     fn called(&self) -> String {
         let label = self.name.as_ref().or(self.key_label.as_ref());
         let id = self.key_id.as_ref().map(|Bytes(id)| format::hex(id));

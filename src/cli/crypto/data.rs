@@ -1,4 +1,5 @@
-//! What an operation reads: a text, a file or standard input, in parts, so that a file may be longer than the memory.
+//! The input of an operation: text, a file or standard input. It is read in chunks, so a file may be larger than
+//! memory.
 
 use crate::output::{Failure, tell};
 use crate::system::{self, END_OF_INPUT, FileExt, TEMPORARY_FOLDER};
@@ -24,21 +25,21 @@ pub struct Data {
     base64: bool,
 }
 
-/// How much of a pipe is kept in memory. What is longer can be read once only.
+/// The maximum number of bytes of a pipe that are buffered in memory. Longer input can be read only once.
 const KEPT: usize = 8 << 20;
 
-/// The data, without what was taken from its beginning.
+/// The remaining input of an operation, after any prefix removed with `take`.
 pub struct Source {
     from: From,
-    /// How it is called in an error.
+    /// The input's name in error messages.
     name: String,
 }
 
 enum From {
     Memory(Vec<u8>),
-    /// The part of a file between two places.
+    /// A file with the start and end offsets of the input.
     File(File, u64, u64),
-    /// The beginning of a longer pipe, and the rest.
+    /// The buffered start of a long pipe, and the pipe itself.
     Pipe(Vec<u8>, File),
 }
 
@@ -75,7 +76,7 @@ impl Data {
 fn open(mut file: File) -> io::Result<From> {
     if let Some(end) = system::length(&file)? {
         let start = file.stream_position()?;
-        // Files of the kernel have no length before they are read.
+        // Kernel pseudo-files report a length of zero.
         if end > start {
             return Ok(From::File(file, start, end));
         }
@@ -92,7 +93,7 @@ impl std::convert::From<Vec<u8>> for Source {
 }
 
 impl Source {
-    /// How many bytes it has. `None` for a pipe that is still open.
+    /// Returns the length in bytes, or `None` for a pipe that has not been read to its end.
     pub fn length(&self) -> Option<u64> {
         match &self.from {
             From::Memory(data) => Some(data.len() as u64),
@@ -101,7 +102,7 @@ impl Source {
         }
     }
 
-    /// Takes bytes from its beginning. `None` if it has less.
+    /// Removes and returns the first `length` bytes, or `None` if there are fewer.
     pub fn take(&mut self, length: usize) -> Result<Option<Vec<u8>>, Failure> {
         let data = match &mut self.from {
             From::Memory(data) | From::Pipe(data, _) => data,
@@ -118,7 +119,7 @@ impl Source {
         Ok((data.len() >= length).then(|| data.drain(..length).collect()))
     }
 
-    /// All of it, if it has no more than `most` bytes.
+    /// Returns the entire input if it has at most `limit` bytes.
     pub fn whole(&mut self, most: usize) -> Result<Option<Vec<u8>>, Failure> {
         if self.length().is_none_or(|length| length > most as u64) {
             return Ok(None);
@@ -131,7 +132,7 @@ impl Source {
         Ok(Some(data))
     }
 
-    /// Its last bytes. It has so many, and is no pipe.
+    /// Returns the last `length` bytes. The input must be at least that long, and not a pipe.
     pub fn last(&self, length: usize) -> Result<Vec<u8>, Failure> {
         let mut last = vec![0; length];
         match &self.from {
@@ -145,7 +146,7 @@ impl Source {
         Ok(last)
     }
 
-    /// Copies a pipe into a file without a name, so that it can be read more than once.
+    /// Spools a pipe to an anonymous temporary file, so that it can be read more than once.
     pub fn keep(&mut self) -> Result<(), Failure> {
         if !matches!(self.from, From::Pipe(..)) {
             return Ok(());
@@ -166,8 +167,8 @@ impl Source {
         Ok(())
     }
 
-    /// Gives its first `until` bytes in parts of `most` bytes; only the last one may be shorter. A pipe that was not kept
-    /// gives nothing a second time.
+    /// Passes the first `until` bytes to `each` in chunks of `limit` bytes; only the last may be shorter. A pipe that
+    /// was not spooled is empty on a second call.
     pub fn parts<E: std::convert::From<Failure>>(
         &mut self,
         most: usize,

@@ -1,4 +1,4 @@
-//! Where the result of an operation goes: into the file of --out, or to standard output, as it comes if it is long.
+//! Writes an operation's result to the `--out` file or to standard output, streaming it if it is long.
 
 use crate::context::Context;
 use crate::draft::{Contents, Draft, unwritable};
@@ -9,18 +9,18 @@ use serde_json::{Value as Json, json};
 use std::io::Write;
 use std::path::Path;
 
-/// How much of a result waits for the end of its operation.
+/// The maximum number of bytes buffered before output is streamed.
 const KEPT: usize = 12 << 20;
 
 pub struct Sink<'a> {
     file: Option<(&'a Path, Draft)>,
-    /// What waits, or what is left over from the base64 of the last part.
+    /// Buffered output, or the remainder that did not fill a base64 group.
     kept: Vec<u8>,
-    /// Standard output gets base64, for people.
+    /// Whether standard output is base64-encoded.
     as_text: bool,
-    /// Programs get the result whole, in JSON.
+    /// Whether the whole result is returned in JSON.
     as_json: bool,
-    /// The file exists, and its contents are lost.
+    /// Whether a non-empty file is being overwritten.
     replaces: bool,
     length: u64,
 }
@@ -51,15 +51,15 @@ impl<'a> Sink<'a> {
         if self.as_json || self.kept.len() <= KEPT {
             return Ok(());
         }
-        // The base64 of parts is that of the whole if each part is a multiple of 3 bytes.
+        // Chunks can be base64-encoded separately if each is a multiple of 3 bytes.
         let rest = if self.as_text { self.kept.len() / 3 * 3 } else { self.kept.len() };
         let rest = self.kept.split_off(rest);
         let ready = std::mem::replace(&mut self.kept, rest);
         output::print_part(&if self.as_text { STANDARD.encode(ready).into_bytes() } else { ready })
     }
 
-    /// The answer. `name` says what the result is, and is its field in `told`, for programs. `remark`
-    /// is added to the sentence about a file.
+    /// Completes the output. `name` describes the result and is its key in the JSON `fields`. `remark` is appended to
+    /// the message about the file.
     pub fn answer(self, name: &str, mut told: Json, remark: &str) -> Outcome {
         let many = self.length;
         if let Some((path, file)) = self.file {

@@ -1,4 +1,4 @@
-//! The two ways to write an ECDSA signature: two numbers side by side (PKCS#11), or DER (almost everything else).
+//! The two encodings of an ECDSA signature: raw `r || s` (PKCS#11), and DER (almost everything else).
 
 use crate::output::Failure;
 use cryptoki_sys::{CKK_EC, CKM_ECDSA};
@@ -8,19 +8,19 @@ use strongroom_model::mechanism::Mechanism;
 
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum Format {
-    /// As PKCS#11 has them: ECDSA's two numbers side by side, each as long as the curve's field.
+    /// The PKCS#11 format: r and s concatenated, each as long as the curve's field.
     Raw,
-    /// ECDSA's two numbers in DER, as OpenSSL, Java and X.509 have them.
+    /// r and s in DER, as used by OpenSSL, Java and X.509.
     Der,
 }
 
-/// Whether this mechanism's signatures can be written in both ways.
+/// Returns whether this is an ECDSA mechanism, whose signatures have both encodings.
 pub fn is_ecdsa(mechanism: &Mechanism) -> bool {
     mechanism.sign.is_some() && mechanism.keys == [CKK_EC]
 }
 
-/// Refuses data that is no hash. CKM_ECDSA signs only the first bytes of anything longer than the curve, so anybody
-/// could change the rest of a file.
+/// Rejects `CKM_ECDSA` input whose length is not that of a hash. The mechanism truncates long input, so the rest of a
+/// file would be unsigned.
 pub fn must_be_hash(mechanism: &Mechanism, length: Option<u64>) -> Result<(), Failure> {
     match mechanism.id == CKM_ECDSA && !Hash::ALL.iter().any(|hash| Some(hash.length() as u64) == length) {
         true => Err(Failure::usage(format!(
@@ -46,7 +46,7 @@ impl Format {
     }
 }
 
-/// Converts two numbers side by side into a DER sequence (RFC 3279 §2.2.3).
+/// Converts a raw `r || s` signature to DER (RFC 3279 §2.2.3).
 pub fn to_der(raw: &[u8]) -> Vec<u8> {
     let (r, s) = raw.split_at(raw.len() / 2);
     element(SEQUENCE, &[&integer(r), &integer(s)])
@@ -74,7 +74,7 @@ mod tests {
 
     #[test]
     fn both_forms_say_the_same() {
-        // Leading zeros go, and a first bit of 1 gets a zero before it.
+        // Leading zeros are stripped, and a zero is prepended if the high bit is set.
         let raw = [&[0; 31][..], &[7], &[0x80; 32]].concat();
         let der = to_der(&raw);
         assert_eq!(der[..5], [0x30, 38, 2, 1, 7]);

@@ -1,4 +1,4 @@
-//! An operation with a key, or with another version of it, over data of any length.
+//! Runs a cryptographic operation over input of any length, falling back to other versions of the key where needed.
 
 use super::data::Source;
 use super::versions;
@@ -16,7 +16,7 @@ use strongroom_model::mechanism::{Mechanism, Shape};
 use strongroom_model::object::Value;
 use strongroom_model::token::Role;
 
-/// The tag at the end of what `crypto encrypt` makes with AES-GCM.
+/// The length in bytes of the AES-GCM tag that `crypto encrypt` appends.
 const GCM_TAG: usize = 16;
 
 /// Why an operation ended early: the token refused it, or the data could not be read or written.
@@ -46,10 +46,10 @@ impl From<Ended> for Failure {
     }
 }
 
-/// Takes a result, part by part.
+/// A callback that receives the output in chunks.
 pub type Give<'a> = &'a mut dyn FnMut(&[u8]) -> Result<(), Failure>;
 
-/// The failure to start with a key, with advice if the key's state is the reason.
+/// Builds the failure for an operation that could not start, with advice if the key's state is the cause.
 pub fn refused(session: &Session, key: u64, error: Error) -> Failure {
     let values = session.attributes(key, state::STATE).unwrap_or_default();
     let next = match (error, state::state_of(&values, state::day(0))) {
@@ -65,8 +65,7 @@ pub fn refused(session: &Session, key: u64, error: Error) -> Failure {
     Failure::from(error).next(next)
 }
 
-/// Gives the password once more for an operation that was just started, if its key asks for that
-/// (CKA_ALWAYS_AUTHENTICATE).
+/// Re-authenticates for the operation just started, if its key has `CKA_ALWAYS_AUTHENTICATE`.
 pub fn confirm(context: &mut Context, session: &Session, key: u64, purpose: Purpose) -> Result<(), Failure> {
     let asks = || session.attributes(key, [CKA_ALWAYS_AUTHENTICATE]);
     if !matches!(purpose, Purpose::Sign | Purpose::Decrypt) || asks()? != [Ok(Value::Bool(true))] {
@@ -83,7 +82,7 @@ pub fn confirm(context: &mut Context, session: &Session, key: u64, purpose: Purp
     })
 }
 
-/// Runs an operation that was started over its data.
+/// Feeds the input to an operation that has been started, and finishes it.
 pub fn run(session: &Session, purpose: Purpose, source: &mut Source, give: Give<'_>) -> Result<(), Ended> {
     let most = session.part();
     if let Some(data) = source.whole(most)? {
@@ -93,8 +92,8 @@ pub fn run(session: &Session, purpose: Purpose, source: &mut Source, give: Give<
     Ok(give(&session.end(purpose)?)?)
 }
 
-/// Decrypts a long ciphertext of AES-GCM. It is verified first, and read again for what is in it: so nobody keeps it, and
-/// nobody gets data that is not authentic.
+/// Decrypts a long AES-GCM ciphertext in two passes: the first verifies the tag, the second yields the plaintext. This
+/// avoids buffering without releasing unauthenticated data.
 fn decrypt_twice(session: &Session, source: &mut Source, give: Give<'_>) -> Result<(), Ended> {
     let (most, length) = (session.part(), source.length().unwrap_or_default());
     let body = length.checked_sub(GCM_TAG as u64).ok_or(Error::EncryptedDataLenRange)?;
@@ -106,7 +105,7 @@ fn decrypt_twice(session: &Session, source: &mut Source, give: Give<'_>) -> Resu
     Ok(())
 }
 
-/// What is to be done with a key, or with another version of it.
+/// A prepared operation: its key, mechanism, parameters and input.
 pub struct Task {
     pub purpose: Purpose,
     pub mechanism: &'static Mechanism,
@@ -117,7 +116,7 @@ pub struct Task {
 }
 
 impl Task {
-    /// Starts the operation with a version of the key. Returns the IV that stands before the ciphertext.
+    /// Starts the operation with a version of the key. Returns the IV to prepend to the ciphertext.
     fn start(&self, context: &mut Context, key: u64) -> Result<Vec<u8>, Failure> {
         let (session, started) = (&self.session, &self.started);
         let iv = session
@@ -133,12 +132,12 @@ impl Task {
         Ok(run(&self.session, self.purpose, &mut self.source, give)?)
     }
 
-    /// Decrypts with a version of the key, after the start.
+    /// Runs a decryption that has been started.
     fn decrypt(&mut self, give: Give<'_>) -> Result<(), Ended> {
         let (session, source) = (&self.session, &mut self.source);
         if self.mechanism.params == Shape::Gcm && source.length() > Some(session.part() as u64) {
             match decrypt_twice(session, source, give) {
-                // An older service does not know how, and the operation goes on.
+                // An older service does not support two passes. The operation is still active, so fall back to one.
                 Err(Ended::Refused(Error::FunctionNotSupported)) => {}
                 done => return done,
             }
@@ -146,8 +145,8 @@ impl Task {
         run(session, self.purpose, source, give)
     }
 
-    /// Decrypts with the version of the key that encrypted the data. Returns its name if it is not the one that was asked
-    /// for.
+    /// Decrypts with whichever version of the key encrypted the data. Returns that version's name if it is not the
+    /// requested one.
     pub fn open(mut self, context: &mut Context, give: Give<'_>) -> Result<Option<String>, Failure> {
         let tells = versions::tells_keys_apart(self.mechanism);
         if tells {
@@ -182,7 +181,7 @@ impl Task {
             }
             match self.decrypt(give) {
                 Ok(()) => {
-                    // What the library said of the other versions.
+                    // Discard the errors that the library logged for the other versions.
                     reasons();
                     notice(format!("{name}, another version of this key, opened it."));
                     return Ok(Some(name));
@@ -201,7 +200,8 @@ impl Task {
         })
     }
 
-    /// Checks a signature with a version of the key. A failure: this version cannot be used.
+    /// Verifies a signature with a version of the key. The inner result is the verdict; the outer error means that the
+    /// version or input cannot be used.
     pub fn verify(
         &mut self,
         context: &mut Context,

@@ -1,5 +1,5 @@
-//! How a key is usually used, for commands without --mechanism: the mechanism, among those that the key allows, and the
-//! hash that the command computes first if the mechanism itself has none.
+//! Chooses a key's default mechanism for commands without `--mechanism`, and the hash that the command computes first
+//! if the mechanism does not hash.
 
 use super::data::Source;
 use crate::mechanism::named;
@@ -13,11 +13,11 @@ use strongroom_model::Purpose;
 use strongroom_model::mechanism::{Mechanism, Params, Shape};
 use strongroom_model::object::Value;
 
-/// A mechanism, and what it signs.
+/// A mechanism, with the hash that the command applies to its input first, if any.
 #[derive(Clone, Copy)]
 pub struct Usage {
     pub mechanism: &'static Mechanism,
-    /// The mechanism signs a hash, and the command computes this one of the data.
+    /// The hash that the command computes, for a mechanism that signs a digest.
     pub hash: Option<Hash>,
 }
 
@@ -27,7 +27,7 @@ impl Usage {
         Usage { mechanism, hash: None }
     }
 
-    /// What the mechanism gets of the data.
+    /// Returns the mechanism's input: the data itself, or its digest.
     pub fn input(&self, mut data: Source) -> Result<Source, Failure> {
         let Some(hash) = self.hash else { return Ok(data) };
         let mut context = Context::new(hash);
@@ -37,7 +37,7 @@ impl Usage {
         })?;
         let mut digest = vec![0; hash.length()];
         context.finish(&mut digest);
-        // PKCS#1 signs a hash with its name (RFC 8017 §9.2).
+        // PKCS#1 v1.5 signs a DigestInfo, which identifies the hash (RFC 8017 §9.2).
         let name = if self.mechanism.id == CKM_RSA_PKCS { hash.digest_info_prefix() } else { &[] };
         Ok(Source::from([name, &digest].concat()))
     }
@@ -47,7 +47,7 @@ impl Usage {
         self.hash.or_else(|| hash_of(self.mechanism))
     }
 
-    /// The usual parameters for a signature.
+    /// Returns the default signature parameters.
     pub fn params(&self) -> Params {
         match (self.mechanism.params, self.signed_hash()) {
             (Shape::Pss, Some(hash)) => Params::Pss { hash, mgf: hash, salt_length: hash.length() },
@@ -65,7 +65,7 @@ fn hash_for(curve: Curve) -> Hash {
     }
 }
 
-/// Mechanisms for a type of key, the most usual first.
+/// Returns the candidate mechanisms for a key type, in order of preference.
 fn candidates(key_type: u64, curve: Option<Curve>, purpose: Purpose) -> &'static [&'static str] {
     let signs = matches!(purpose, Purpose::Sign | Purpose::Verify);
     match key_type {
@@ -106,11 +106,11 @@ fn candidates_for_hashes(key_type: u64, curve: Option<Curve>) -> &'static [(&'st
     }
 }
 
-/// What decides how a key is used.
+/// The key attributes that determine the default mechanism.
 struct Kind {
     key_type: u64,
     curve: Option<Curve>,
-    /// Empty: all.
+    /// `CKA_ALLOWED_MECHANISMS`. Empty allows all.
     allowed: Vec<u64>,
 }
 
@@ -131,11 +131,11 @@ fn kind(session: &Session, key: u64) -> Result<Kind, Failure> {
     })
 }
 
-/// The usual way to use a key, among those that it allows.
+/// Returns the preferred mechanism among those that the key allows.
 pub fn of(session: &Session, key: u64, purpose: Purpose) -> Result<Usage, Failure> {
     let Kind { key_type, curve, mut allowed } = kind(session, key)?;
     if allowed.is_empty() && matches!(purpose, Purpose::Verify | Purpose::Encrypt) {
-        // A public key does what its private half allows.
+        // An unrestricted public key follows its private key's allowed mechanisms.
         let private = super::choice::other_half(session, key, CKO_PRIVATE_KEY)?;
         allowed = private.map(|private| kind(session, private)).transpose()?.map_or(allowed, |of| of.allowed);
     }
@@ -153,7 +153,7 @@ pub fn of(session: &Session, key: u64, purpose: Purpose) -> Result<Usage, Failur
     })
 }
 
-/// How a key signs a document with this mechanism.
+/// Pairs an explicit mechanism with the hash that the command must compute first, if any.
 pub fn of_document(session: &Session, key: u64, mechanism: &'static Mechanism) -> Result<Usage, Failure> {
     let Kind { key_type, curve, .. } = kind(session, key)?;
     let mut of_hashes = candidates_for_hashes(key_type, curve).iter();

@@ -1,4 +1,4 @@
-//! The versions of a key that was rotated: data and signatures from before are of another one than the key has now.
+//! Looks up the other versions of a rotated key, which may have produced older ciphertexts and signatures.
 
 use crate::key::state::{read, text};
 use crate::output::Failure;
@@ -9,8 +9,8 @@ use strongroom_model::object::Value;
 use strongroom_model::object::attribute::CKA_STRONGROOM_RETIRED;
 use strongroom_model::token::Handle;
 
-/// The other versions of a key, the newest first. None if `key` is not the one in place: whoever names an earlier version
-/// or one that waits means that alone.
+/// Returns the other versions of a key, newest first. Empty unless `key` is the active version: naming a retired or
+/// pending version selects only that one.
 pub fn others(session: &Session, key: Handle) -> Result<Vec<Handle>, Failure> {
     let is_retired = read(session, key, CKA_STRONGROOM_RETIRED)? == Value::Bool(true);
     if is_retired || session.predecessor(key)?.is_some() {
@@ -28,7 +28,7 @@ pub fn name(session: &Session, version: Handle) -> Result<String, Failure> {
     if label.is_empty() { text(session, version, CKA_UNIQUE_ID) } else { Ok(label) }
 }
 
-/// Whether a decryption fails with any other key than the one that encrypted.
+/// Returns whether decryption with this mechanism fails for a wrong key.
 pub fn tells_keys_apart(mechanism: &Mechanism) -> bool {
     matches!(mechanism.params, Shape::Gcm | Shape::Ccm | Shape::ChaCha20Poly1305 | Shape::Oaep)
 }

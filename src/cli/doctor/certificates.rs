@@ -1,4 +1,5 @@
-//! Certificates and enrolled clients that have expired or soon will, and certificates that programs pair with the wrong key.
+//! Checks for expired or expiring certificates and clients, and for certificates that programs would pair with the
+//! wrong key.
 
 use super::Finding;
 use crate::certificate::expiry;

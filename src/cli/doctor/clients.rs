@@ -1,4 +1,4 @@
-//! The configurations through which programs load the module: p11-kit, OpenSSL, OpenSSH, Java, NSS.
+//! Checks the configurations through which programs load the module: p11-kit, OpenSSL, OpenSSH, Java and NSS.
 
 use super::Finding;
 use std::path::{Path, PathBuf};
@@ -13,7 +13,7 @@ fn home(rest: &str) -> Option<PathBuf> {
     std::env::var_os("HOME").map(|home| Path::new(&home).join(rest))
 }
 
-/// The files of a folder, each with its text.
+/// Reads the files of a directory, and returns each path with its text.
 fn texts(folder: &Path) -> Vec<(PathBuf, String)> {
     let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
     entries.filter_map(|entry| Some((entry.path(), std::fs::read_to_string(entry.path()).ok()?))).collect()
@@ -33,7 +33,7 @@ fn module_finding(check: &str, files: Vec<(PathBuf, String)>, how: &str) -> Find
     let Some((path, modules)) = named.find(|(_, modules)| !modules.is_empty()) else {
         return Finding::none(check, format!("not set up ({how})"));
     };
-    // A program looks for a name without a folder in folders of its own, so only an absolute path is checked.
+    // Programs resolve relative names in their own search paths, so only absolute paths are checked.
     match modules.iter().find(|module| module.is_absolute() && !module.is_file()) {
         Some(missing) => Finding::wrong(
             check,

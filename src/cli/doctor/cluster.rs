@@ -1,5 +1,5 @@
-//! What the process that synchronises this host last found: whether it reaches the other members, and whether etcd has room.
-//! The doctor itself opens no connection; `strongroom cluster status` does.
+//! Checks the last status recorded by this host's replication process: cluster connectivity and etcd capacity. `doctor`
+//! opens no connection itself; `strongroom cluster status` does.
 
 use super::Finding;
 use crate::members::versions::REMEDY;
@@ -7,7 +7,7 @@ use strongroom_replication::versions;
 use strongroom_token::Token;
 use strongroom_token::store::sync_lock;
 
-/// This host's connection to its cluster, and the members that are too old.
+/// Checks this host's connection to its cluster, and reports members that run outdated versions.
 pub fn kept_in_step(check: String, token: &Token) -> Vec<Finding> {
     let outdated = outdated_members(format!("{check} versions"), token);
     connection(check, token).into_iter().chain(outdated).collect()
@@ -45,7 +45,7 @@ fn connection(check: String, token: &Token) -> Option<Finding> {
     })
 }
 
-/// What etcd's operator has to do before etcd is full.
+/// Reports warnings that etcd is running out of space.
 pub fn etcd(check: String, token: &Token) -> Option<Finding> {
     let warnings = sync_lock::condition(token.path())?.etcd_warnings;
     let next = "docs/cluster-troubles.md, \"etcd is full, or soon will be\", has the steps.";

@@ -1,4 +1,4 @@
-//! The configuration: which file is read, and whether it can be used.
+//! Checks which configuration file is read, and whether it is usable.
 
 use super::Finding;
 use crate::context::Context;

@@ -1,4 +1,4 @@
-//! Enrolled clients that may log in as anybody.
+//! Warns about enrolled clients that are not restricted to particular users.
 
 use super::Finding;
 use strongroom_token::Token;

@@ -1,4 +1,4 @@
-//! The module, the configuration, and for each slot the token's file and its seal key.
+//! Checks the PKCS#11 module and, for each slot, its settings, token file and seal key.
 
 use super::{Finding, certificates, probe, records};
 use crate::closed;
@@ -17,7 +17,7 @@ use strongroom_token::{SealState, Token};
 
 const MODULE: &str = "libstrongroom.so";
 
-/// Where the module may be, the likeliest place first.
+/// Returns the candidate paths of the module, most likely first.
 fn module_places() -> Vec<PathBuf> {
     let mut places: Vec<PathBuf> = std::env::var_os("STRONGROOM").map(PathBuf::from).into_iter().collect();
     if let Some(folder) = std::env::current_exe().ok().as_deref().and_then(Path::parent) {
@@ -99,7 +99,7 @@ pub fn slots(context: &mut Context, quick: bool, findings: &mut Vec<Finding>) ->
     Ok(())
 }
 
-/// The rules against attacks that the slot's configuration switches off.
+/// Warns about key protection rules that the slot's configuration disables.
 fn loosened(check: String, slot: &SlotConfig) -> Option<Finding> {
     let switches = slot.allow.switches().map(|switch| format!("{} ({})", switch.name(), switch.attack()));
     let found = switches.collect::<Vec<_>>().join("; ");
@@ -107,7 +107,7 @@ fn loosened(check: String, slot: &SlotConfig) -> Option<Finding> {
     (!found.is_empty()).then(|| Finding::look(check, format!("loosened: {found}"), next))
 }
 
-/// Settings that make the slot behave differently from others, so that programs notice.
+/// Reports settings that change the slot's behaviour in ways visible to programs.
 fn mode(check: String, slot: &SlotConfig) -> Option<Finding> {
     let found = match (slot.allow.is_approved_only(), slot.token_ivs) {
         (true, _) => {
@@ -119,8 +119,7 @@ fn mode(check: String, slot: &SlotConfig) -> Option<Finding> {
     Some(Finding::ok(check, found))
 }
 
-/// The defaults that programs get for attributes missing from their templates, and those that the rules against
-/// attacks leave out.
+/// Reports the attribute defaults applied to templates, and those omitted because of the key protection rules.
 fn defaults(name: impl Fn(&str) -> String, slot: &SlotConfig) -> Vec<Finding> {
     let Some(token) = slot.defaults else { return Vec::new() };
     let found = format!("{}: what templates leave out is as in {}, but for", token.name(), token.token());
@@ -136,8 +135,8 @@ fn unreadable(check: String, path: &Path, error: &std::io::Error) -> Finding {
     Finding::wrong(check, found, "Put it back, or run this as the user who owns it.")
 }
 
-/// Only the owner may write to the folder: anybody else could put another token there. So could the members of a
-/// group that shares the token, but they are allowed to.
+/// Checks that only the owner can write to the directory, since any writer could replace the token. A group that shares
+/// the token is allowed to.
 fn folder(check: String, path: &Path) -> Finding {
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
     match std::fs::metadata(folder) {
@@ -145,7 +144,7 @@ fn folder(check: String, path: &Path) -> Finding {
         Ok(found) if found.mode() & 0o2022 == 0o2020 && shares(path, &found) => {
             Finding::ok(check, format!("{}, shared by group {}", folder.display(), found.gid()))
         }
-        // In a sticky folder nobody can replace the files of others.
+        // In a sticky directory, users cannot replace each other's files.
         Ok(found) if found.mode() & 0o022 != 0 && found.mode() & 0o1000 == 0 => Finding::wrong(
             check,
             format!("{} can be written by others ({:o})", folder.display(), found.mode() & 0o7777),
@@ -155,12 +154,12 @@ fn folder(check: String, path: &Path) -> Finding {
     }
 }
 
-/// A disk that is full, or nearly: then nothing can be changed, and perhaps nobody can log in.
+/// Reports a full or nearly full disk, which blocks changes and possibly logins.
 fn disk(check: String, token: &Path) -> Option<Finding> {
     let has_no_room =
         |error: std::io::Error| matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded);
     let left = free_space(token).map_or(u64::MAX, |free| free >> 10);
-    // A full disk may still have room for a new name, but none for the file's contents, so the probe writes some.
+    // A full disk may still allow creating an empty file, so the probe writes data.
     let is_full = left < 1024 || probe(token, &[1; 8192]).is_err_and(has_no_room);
     let found =
         if left < 1024 { format!("it is full: {left} KiB are left") } else { "the quota is used up".into() };
@@ -169,7 +168,7 @@ fn disk(check: String, token: &Path) -> Option<Finding> {
     })
 }
 
-/// Whether the token is shared with the group of its folder.
+/// Returns whether the token is shared with the group of its directory.
 fn shares(token: &Path, folder: &Metadata) -> bool {
     std::fs::metadata(token).is_ok_and(|file| file.gid() == folder.gid() && file.mode() & 0o020 != 0)
 }
@@ -183,13 +182,13 @@ fn private(check: String, path: &Path) -> Finding {
     }
 }
 
-/// Reminds that `one_host_only` is set: the file may then lie on a shared disk, where a second host would destroy it.
+/// Notes that `one_host_only` is set: the file may then be on a shared disk, where a second host would corrupt it.
 fn one_host(check: String, slot: &SlotConfig) -> Option<Finding> {
     let found = "one_host_only: no other host may use this file, not even for a moment";
     slot.one_host_only.then(|| Finding::ok(check, found))
 }
 
-/// Says what a copy of the token consists of.
+/// Explains which files make up a copy of the token.
 fn copy(check: String, path: &Path) -> Finding {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let found = format!(
@@ -256,7 +255,7 @@ fn seals(check: String, token: &Token) -> Option<Finding> {
     Some(Finding::look(check, format!("left of a rotation that was broken off: {numbers}"), next))
 }
 
-/// Users whom one more wrong password would lock. pkcs11-provider refuses to log them in.
+/// Warns about users who are one failed attempt from lockout. pkcs11-provider refuses to log them in.
 fn last_try(check: String, token: &Token, max_failures: u32) -> Option<Finding> {
     let users = token.users().unwrap_or_default();
     let near =

@@ -1,4 +1,4 @@
-//! The last errors of the library's log, explained.
+//! Summarises and explains recent errors in the library's log.
 
 use super::{Finding, probe};
 use crate::context::Context;
@@ -21,8 +21,8 @@ fn tail(path: &Path) -> std::io::Result<String> {
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// Whether this user's programs can write the log. A missing log is not made here: it would belong to the user who
-/// runs this command.
+/// Checks that this user can write the log. A missing log is not created, because it would be owned by the user running
+/// this command.
 fn writable(path: &Path) -> std::io::Result<()> {
     match OpenOptions::new().append(true).open(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => probe(path, &[]),
@@ -30,7 +30,7 @@ fn writable(path: &Path) -> std::io::Result<()> {
     }
 }
 
-/// A finding for each code in the log: how often it is there, and its last reason.
+/// Returns one finding per error code in the log, with its count and last reason.
 fn explained(text: &str) -> Vec<Finding> {
     let mut seen: BTreeMap<&str, (usize, &str)> = BTreeMap::new();
     for line in text.lines() {

@@ -1,5 +1,4 @@
-//! Checks that need more than the names and modes of files: whether the token's records are as they were written,
-//! and whether there is a recent, undamaged backup.
+//! Checks the token's contents: record integrity, key hygiene, and whether there is a recent, undamaged backup.
 
 use super::Finding;
 use super::certificates::abridged;
@@ -67,8 +66,8 @@ fn usable_without_login(check: String, token: &Token) -> Option<Finding> {
     (many > 0).then(|| Finding::look(check, found, next))
 }
 
-/// Private keys that Java does not show. Only a token where Java made keys is checked: those keys have no public
-/// half of their own.
+/// Reports private keys that Java does not list. Only tokens in which Java generated keys are checked; those keys have
+/// no public key object.
 pub fn hidden_from_java(check: String, token: &Token) -> Option<Finding> {
     if token.shows_keys_of_certificates().unwrap_or(true) {
         return None;
@@ -83,7 +82,7 @@ pub fn hidden_from_java(check: String, token: &Token) -> Option<Finding> {
     (!ids.is_empty()).then(|| Finding::look(check, found, next))
 }
 
-/// Checks the newest backup, and whether it is as young as the schedule wants.
+/// Checks that the newest backup is intact and as recent as the schedule requires.
 pub fn backups(check: String, token: &Token, now: SystemTime) -> Finding {
     let folder = folder_of(token, None);
     let (schedule, newest) = match (token.schedule(), token.newest_backup(&folder, now)) {
@@ -132,7 +131,7 @@ pub fn backups(check: String, token: &Token, now: SystemTime) -> Finding {
     }
 }
 
-/// What to do about a backup of the future.
+/// The remedy for a backup dated in the future.
 const CLOCK: &str = "The clock was wrong when it was made, or is now (`timedatectl`). Such a backup is never removed by itself.";
 
 fn unreadable(check: String, folder: &str, error: Error) -> Finding {

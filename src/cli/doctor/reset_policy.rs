@@ -1,10 +1,10 @@
-//! What the token's reset policy allows officers to do.
+//! Reports what the token's reset policy allows officers to do.
 
 use super::Finding;
 use strongroom_model::config::ResetPolicy;
 use strongroom_token::Token;
 
-/// Never a warning: the policy cannot be changed after the token is made.
+/// Describes the policy. This is never a warning, because the policy cannot be changed after initialisation.
 pub fn allows(check: String, token: &Token) -> Option<Finding> {
     let found = match token.reset_policy().ok()? {
         ResetPolicy::Keeps => "keeps: any one officer can give a user a new password, and then use that user's keys".to_owned(),

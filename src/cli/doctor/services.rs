@@ -1,4 +1,4 @@
-//! Slots whose tokens are at a service: whether this account reaches them, and what is about to expire.
+//! Checks remote slots: whether this account can reach their service, and what is about to expire.
 
 use super::Finding;
 use crate::certificate::expiry;
@@ -13,7 +13,8 @@ pub fn service(slot: &RemoteSlot) -> Vec<Finding> {
     if slot.is_at_hosts() { at_hosts(slot) } else { at_socket(slot) }
 }
 
-/// This client's own enrolment, if it is about to expire. Once it has, the hosts refuse the client, which is reported as wrong.
+/// Warns if this client's enrolment is about to expire. After expiry the hosts reject the client, which is reported as
+/// an error.
 fn expiring_enrolment(slot: &RemoteSlot) -> Option<Finding> {
     let found = expiry::warning(&[expiry::enrolment(slot).ok()??], SystemTime::now())?;
     Some(Finding::look(format!("slot {}: enrolment", slot.id), found, expiry::RENEW_CLIENT))
@@ -26,7 +27,7 @@ fn expiring_certificates(slot: &RemoteSlot, session: &Session) -> Option<Finding
     Some(Finding::look(format!("slot {}: certificates", slot.id), found, expiry::RENEW_CERTIFICATE))
 }
 
-/// Programs work as long as one host answers.
+/// Checks each host. An unreachable host is only a warning while another responds, because programs fail over.
 fn at_hosts(slot: &RemoteSlot) -> Vec<Finding> {
     let answers = hosts::ask(slot);
     let answering =
@@ -50,7 +51,7 @@ fn at_socket(slot: &RemoteSlot) -> Vec<Finding> {
     let answers = Finding::ok(&name, format!("answers at {}", slot.place()));
     match Session::connect(slot) {
         Ok(session) => [answers].into_iter().chain(expiring_certificates(slot, &session)).collect(),
-        // Programs can use a service that does not know the command.
+        // A service too old for this command still works for programs.
         Err(Unreached::Older) => vec![answers],
         Err(why) => {
             let (found, next) = unreached(slot, &why).words();
@@ -59,7 +60,8 @@ fn at_socket(slot: &RemoteSlot) -> Vec<Finding> {
     }
 }
 
-/// Programs that may connect to this host's service, and could also reach its tokens' files.
+/// Reports isolation breaches: programs that may connect to this host's service and can also write to its tokens'
+/// files.
 #[cfg(unix)]
 pub fn walls(config: &strongroom_model::config::Config) -> Vec<Finding> {
     use strongroom_server::walls::{self, Breach};

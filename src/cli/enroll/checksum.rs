@@ -21,7 +21,7 @@ use strongroom_model::config::Address;
 const LENGTH: usize = 3;
 const SECRET_CHECKSUM_AT: usize = 13;
 
-/// What the checksums say about an invitation.
+/// The result of verifying an invitation's checksums.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     Intact,

@@ -1,6 +1,7 @@
-//! The files of an enrolment: the client's key, and the slot in the configuration.
+//! Writes the files of an enrolment: the client's key, and the slot in the configuration.
 //!
-//! An invitation works once, so [`Plan::prepare`] does everything that can fail before it is used. No key is ever lost.
+//! An invitation is single-use, so [`EnrolmentPlan::prepare`] does everything that can fail before it is redeemed.
+//! Existing keys are never lost.
 
 use crate::draft::Draft;
 use crate::output::{Failure, tell};
@@ -14,7 +15,7 @@ use strongroom_client::transport::identity::Identity;
 use strongroom_model::config::{Config, RemoteSlot, read_small};
 use tempfile::NamedTempFile;
 
-/// More than a key file needs for a large cluster. Writing it first shows that the disk has room.
+/// The disk space reserved for the key file, more than a large cluster needs.
 const RESERVED_BYTES: usize = 8 << 10;
 
 /// An enrolment that is ready to be written. Dropping it leaves the files as they were.
@@ -32,7 +33,7 @@ enum Change {
         before: Vec<u8>,
         /// A configuration without slots means one local slot, which must then be written out.
         keeps_usual_slot: bool,
-        /// A copy of the new configuration, which has been validated and holds the room for the change.
+        /// A validated copy of the new configuration, which also reserves disk space for the change.
         trial: NamedTempFile,
     },
     /// The configuration has the slot, and its key file gets a new key.
@@ -42,7 +43,7 @@ enum Change {
 /// The files that an enrolment has written.
 pub struct Written {
     pub key: PathBuf,
-    /// Where the key is that this slot had before.
+    /// The path of the slot's previous key.
     pub previous_key: Option<PathBuf>,
 }
 
@@ -83,7 +84,7 @@ impl Plan {
         let Plan { file, mut slot, mut key, change, _lock } = self;
         match change {
             Change::ReplaceKey { path, backup } => {
-                // That frees the reserved room.
+                // Free the reserved disk space.
                 drop(key);
                 let stem = format!("{}-previous", path.file_stem().unwrap_or_default().to_string_lossy());
                 let previous_key = backup.map(|backup| keep_as_new(backup, key_names(&path, &stem)));
@@ -112,10 +113,11 @@ impl Plan {
     }
 }
 
-/// Makes enrolments in one folder take turns, so that they choose different slots. `None` where locks do not work.
+/// Serialises enrolments in one directory, so that they choose different slots. Returns `None` if locking is
+/// unsupported.
 fn lock(folder: &Path) -> Option<File> {
     let file = match cfg!(windows) {
-        // Windows does not lock folders.
+        // Windows cannot lock directories.
         true => OpenOptions::new().write(true).create(true).truncate(false).open(folder.join("enroll.lock")),
         false => File::open(folder),
     };
@@ -166,7 +168,7 @@ fn add_slot(
         theirs: invitation.slot,
     };
     let before = match OpenOptions::new().append(true).open(file).and_then(|_| read_small(file)) {
-        // A symbolic link may lead to another folder.
+        // A symbolic link may point to another directory.
         Err(error) if error.kind() == ErrorKind::NotFound => {
             let target = std::fs::read_link(file).map_or(file.to_owned(), |link| folder_of(file).join(link));
             temporary(&target, &[]).map(|_| Vec::new())
@@ -186,13 +188,13 @@ fn add_slot(
     Ok((slot, Change::AddSlot { before, keeps_usual_slot, trial }))
 }
 
-/// `STEM.pem`, `STEM-2.pem` and so on, in the folder of `beside`.
+/// Yields `STEM.pem`, `STEM-2.pem` and so on, in the directory of `beside`.
 fn key_names(beside: &Path, stem: &str) -> impl Iterator<Item = PathBuf> {
     let numbered = (2..u32::MAX).map(move |number| format!("{stem}-{number}.pem"));
     std::iter::once(format!("{stem}.pem")).chain(numbered).map(move |name| folder_of(beside).join(name))
 }
 
-/// A file with this content in the folder of `beside`. Only its owner may read it.
+/// Creates an owner-only temporary file with this content in the directory of `beside`.
 fn temporary(beside: &Path, content: &[u8]) -> io::Result<NamedTempFile> {
     let mut file = tempfile::Builder::new().prefix(".strongroom-").tempfile_in(folder_of(beside))?;
     overwrite(file.as_file_mut(), content).map(|()| file)
@@ -205,7 +207,7 @@ fn overwrite(file: &mut File, content: &[u8]) -> io::Result<()> {
     file.sync_all()
 }
 
-/// Gives a file the first of these names that is free. The test and the renaming are one atomic step.
+/// Renames a file to the first of these names that is free, atomically and without overwriting.
 fn keep_as_new(mut file: NamedTempFile, names: impl Iterator<Item = PathBuf>) -> io::Result<PathBuf> {
     for name in names {
         match file.persist_noclobber(&name) {
@@ -237,7 +239,7 @@ fn slot_text(slot: &RemoteSlot, keeps_usual_slot: bool) -> String {
     text
 }
 
-/// Text in the encoding, and with the line ends, of a file's present content.
+/// Encodes text with the encoding and line endings of a file's existing content.
 fn encoded_like(content: &[u8], text: &str) -> Vec<u8> {
     let text = if content.contains(&b'\r') { text.replace('\n', "\r\n") } else { text.to_owned() };
     match content {

@@ -19,7 +19,7 @@ pub const SECRET_CHARACTERS: usize = 64;
 const KEY_CHARACTERS: usize = 43;
 
 const MAX_INPUT_BYTES: usize = 1 << 20;
-/// A DNS name has up to 253 characters.
+/// The maximum length of an address list. A DNS name has up to 253 characters.
 const MAX_ADDRESS_LIST_BYTES: usize = MOST_HOSTS * 260;
 /// Bounds the search in text that is full of short words.
 const MAX_WORDS_IN_ADDRESS_LIST: usize = 512;
@@ -102,7 +102,7 @@ impl Words {
         list
     }
 
-    /// The invitations that end with this tail, the shortest first, each with the text before it.
+    /// Returns the candidate invitations that end with this tail, shortest first, each with the text before it.
     fn readings(&self, end: usize, tail: &str) -> Vec<(&str, Invitation)> {
         let starts = &self.starts[..self.starts.partition_point(|start| *start < end)];
         let firsts = (0..starts.len()).rev().take(MAX_WORDS_IN_ADDRESS_LIST);
@@ -128,11 +128,12 @@ fn is_address(text: &str) -> bool {
 pub struct Line {
     pub invitation: Invitation,
     pub verdict: Verdict,
-    /// No checksum says where the line begins, and its first address may have lost or gained a word.
+    /// Whether no checksum confirms where the line begins, so that its first address may have lost or gained a word.
     pub has_uncertain_start: bool,
 }
 
-/// Chooses among the ways to read one line. `None` if there is none, or a part of the address list cannot be read.
+/// Chooses among the candidate parses of one line. Returns `None` if there is none, or part of the address list is
+/// malformed.
 fn choose(mut readings: Vec<(&str, Invitation)>) -> Option<Line> {
     let checked = readings.iter().map(|(_, invitation)| (invitation, checksum::verify(invitation)));
     let mut exact = checked.filter(|(_, verdict)| matches!(verdict, Verdict::Intact | Verdict::Mistyped));

@@ -1,4 +1,4 @@
-//! Attributes in words: `NAME=VALUE` as in CloudHSM's command, `key set-attribute`, and filters.
+//! Parses and formats key attributes as text: `NAME=VALUE` as in the CloudHSM CLI, `key set-attribute`, and filters.
 
 pub use strongroom_model::object::Assignment;
 
@@ -38,14 +38,14 @@ pub struct SetAttribute {
     /// true or false, a text, hex after 0x, a date (2030-12-31).
     #[arg(long, allow_hyphen_values = true)]
     value: String,
-    /// Which of the keys of that name [default: private or secret; an officer: public].
+    /// The key class, if several keys have that name [default: private or secret; an officer: public].
     #[arg(long, value_parser = class)]
     class: Option<u64>,
     #[command(flatten)]
     only: Only,
 }
 
-/// The class in a word: `private`, `secret-key` and so on.
+/// Parses a key class: `private`, `secret-key` and so on.
 pub fn class(text: &str) -> Result<u64, String> {
     let plain = text.trim_end_matches("-key");
     let found = CLASSES.iter().find(|(name, _)| *name == plain);
@@ -94,7 +94,7 @@ fn number(kind: AttributeType, text: &str) -> Option<u64> {
     }
 }
 
-/// Reads the value of an attribute as a person writes it.
+/// Parses an attribute's name and textual value.
 pub fn parse(name: &str, text: &str) -> Result<Assignment, String> {
     let (kind, shape) = named(name)?;
     let wrong = |wanted: &str| format!("{name} is {wanted}, and not {text:?}");
@@ -177,7 +177,7 @@ pub fn resolve_printed(session: &Session, filter: &[Assignment]) -> Result<Vec<A
     Ok(resolved)
 }
 
-/// A value for people.
+/// Formats a value for display.
 pub fn shown(value: &Value) -> String {
     match value {
         Value::Bool(flag) => flag.to_string(),
@@ -251,7 +251,7 @@ impl Run for SetAttribute {
 }
 
 impl SetAttribute {
-    /// Sets CKA_TRUSTED on a secret key that only its user sees. The officer names it by its id.
+    /// Sets `CKA_TRUSTED` on a secret key that the officer cannot see, and therefore names by its ID.
     fn trust_unseen(&self, session: &Session, id: Id, trusted: bool) -> Outcome {
         session.trust(id, trusted).map_err(|error| match error {
             Error::ArgumentsBad => Failure::new(format!("There is no secret key {}.", self.key))
