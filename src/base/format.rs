@@ -2,19 +2,19 @@
 
 use std::time::{Duration, SystemTime};
 
-/// The time itself, or the nearest one from 1970 to 9999. `humantime` panics at others, and a host's clock may show
-/// anything after its battery was empty.
+/// Clamps a time to the years 1970 to 9999. `humantime` panics outside this range, and a host's clock can show any time
+/// after its battery has run out.
 pub fn writable(at: SystemTime) -> SystemTime {
     const LAST: Duration = Duration::from_secs(253_402_300_799);
     at.clamp(SystemTime::UNIX_EPOCH, SystemTime::UNIX_EPOCH + LAST)
 }
 
-/// Lower-case hex.
+/// Encodes bytes as lower-case hex.
 pub fn hex(bytes: &[u8]) -> String {
     base16ct::lower::encode_string(bytes)
 }
 
-/// The bytes of a text in hex; `None` if it is not hex.
+/// Decodes hex in either case. Returns `None` if the text is not valid hex.
 pub fn from_hex(text: &str) -> Option<Vec<u8>> {
     base16ct::mixed::decode_vec(text).ok()
 }

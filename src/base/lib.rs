@@ -1,6 +1,7 @@
-//! What every other crate needs: the error type, ranked locks, tracked descriptors, text handling and the CBOR codec.
+//! Basic utilities shared by all other crates: the error type, ranked locks, tracked file descriptors, text handling
+//! and the CBOR codec.
 //!
-//! This crate knows no token and no cryptography.
+//! This crate contains no token logic and no cryptography.
 #![forbid(unsafe_code)]
 
 pub mod codec;
@@ -16,7 +17,7 @@ pub mod path;
 pub mod problem;
 pub mod text;
 
-/// Checks that the heap can provide this many bytes, and returns `HostMemory` if not.
+/// A function that checks whether the given number of bytes can be allocated, and returns `HostMemory` if not.
 ///
-/// The peer decides how long a message is. Without this check, a long one could abort the process.
+/// The peer controls the length of a message. Without this check, a failed allocation could abort the process.
 pub type RoomFor = fn(usize) -> error::Result<()>;

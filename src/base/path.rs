@@ -1,4 +1,4 @@
-//! File paths.
+//! Helpers for file paths: finding the parent directory, and quoting for a shell.
 
 use std::path::Path;
 
@@ -7,14 +7,14 @@ pub fn folder_of(path: &Path) -> &Path {
     path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-/// A path as a shell takes it.
+/// Quotes a path for a POSIX shell.
 #[cfg(unix)]
 pub fn quoted(path: &Path) -> String {
     let name = path.display().to_string();
     shlex::try_quote(&name).map(|name| name.into_owned()).unwrap_or(name)
 }
 
-/// As cmd and PowerShell take it.
+/// Quotes a path for cmd and PowerShell.
 #[cfg(windows)]
 pub fn quoted(path: &Path) -> String {
     let name = path.display().to_string();

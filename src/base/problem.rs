@@ -1,5 +1,5 @@
-//! An error for an operator: what went wrong, why, and what to do next. The key file readers and the servers return it, and the
-//! command prints it.
+//! The user-facing error type: what went wrong, why, and what to do next. The key file parsers and the servers return
+//! it, and the CLI prints it.
 
 use crate::error::Error;
 
@@ -7,13 +7,13 @@ use crate::error::Error;
 pub struct Problem {
     /// What went wrong, as a sentence.
     pub message: String,
-    /// Further reasons, each for a line.
+    /// The underlying causes, each printed on a separate line.
     pub causes: Vec<String>,
     /// What to do next, as a sentence.
     pub advice: Option<String>,
-    /// The exit code of a command that ends because of this.
+    /// The exit code of the CLI if it fails with this error.
     pub exit_code: u8,
-    /// The name of the PKCS#11 error, if it is one.
+    /// The name of the underlying PKCS#11 error, if there is one.
     pub pkcs11_error: Option<&'static str>,
 }
 
@@ -28,23 +28,23 @@ impl Problem {
         }
     }
 
-    /// A mistake in the command line.
+    /// Creates an error for invalid command-line arguments (exit code 2).
     pub fn usage(message: impl Into<String>) -> Problem {
         Problem { exit_code: 2, ..Problem::new(message) }
     }
 
-    /// Adds a reason.
+    /// Adds an underlying cause.
     pub fn because(mut self, cause: impl ToString) -> Problem {
         self.causes.push(cause.to_string());
         self
     }
 
-    /// Sets what to do next.
+    /// Sets the advice on what to do next.
     pub fn next(self, advice: impl Into<String>) -> Problem {
         Problem { advice: Some(advice.into()), ..self }
     }
 
-    /// Prefixes the message with the name of the file that it is about.
+    /// Prefixes the message with a file name, unless it already starts with it.
     pub fn about(mut self, file: &str) -> Problem {
         if !self.message.starts_with(file) {
             self.message = format!("{file}: {}", self.message);
@@ -52,7 +52,7 @@ impl Problem {
         self
     }
 
-    /// Formats the problem as one line, with `more_causes` after its own.
+    /// Formats the error as one line: the message, its causes, `more_causes`, and the advice.
     pub fn to_line(&self, more_causes: &[String]) -> String {
         let mut line = self.message.clone();
         for cause in self.causes.iter().chain(more_causes) {
@@ -65,7 +65,7 @@ impl Problem {
     }
 }
 
-/// Explains a PKCS#11 error with the cause and the remedy from its table.
+/// Converts a PKCS#11 error, taking the message and the advice from the error table.
 impl From<Error> for Problem {
     fn from(error: Error) -> Problem {
         let problem = Problem::new(format!("{} ({})", error.cause(), error.name())).next(error.remedy());

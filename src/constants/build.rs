@@ -1,4 +1,4 @@
-//! Writes the numbers of `include/pkcs11.h`, and the names of their types, as Rust.
+//! Build script that generates Rust constants and integer type aliases from `include/pkcs11.h`.
 
 use std::io::{Error, Result};
 use std::path::PathBuf;

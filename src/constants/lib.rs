@@ -1,5 +1,6 @@
-//! The numbers of PKCS#11 as tokens and their protocols have them: with 64 bits. `cryptoki-sys` gives them C's `unsigned long`,
-//! which has 32 on Windows. `build.rs` takes them from `include/pkcs11.h`. There are no structures here.
+//! The PKCS#11 constants as 64-bit integers, the width that tokens and their protocols use on every platform.
+//! `cryptoki-sys` declares them as C's `unsigned long`, which has 32 bits on Windows. `build.rs` generates them from
+//! `include/pkcs11.h`. This crate defines no structs.
 #![allow(non_camel_case_types, non_upper_case_globals)]
 
 pub type CK_BBOOL = u8;

@@ -1,33 +1,34 @@
-//! BER (X.690) as DER: NSS, Firefox, Thunderbird and Bouncy Castle write PKCS#12 and PKCS#7 with open lengths, and
-//! strings in pieces. What needs no change stays as it is, byte by byte, so that signatures still fit.
+//! Parses BER (X.690) and converts it to DER. NSS, Firefox, Thunderbird and Bouncy Castle write PKCS#12 and PKCS#7 with
+//! indefinite lengths and constructed strings. Elements that need no conversion are copied byte for byte, so that
+//! signatures over them remain valid.
 
 use strongroom_crypto::Secret;
 use strongroom_crypto::der::{OCTET_STRING, Reader, SEQUENCE};
 use zeroize::Zeroizing;
 
 const CONSTRUCTED: u8 = 0x20;
-/// An OCTET STRING in pieces.
+/// The tag of a constructed OCTET STRING, whose contents are split into segments.
 const PIECES: u8 = OCTET_STRING | CONSTRUCTED;
-/// A length that the end mark tells.
+/// The length byte for an indefinite length: the contents run up to an end-of-contents marker.
 const OPEN: u8 = 0x80;
 const END: &[u8] = &[0, 0];
-/// How deep elements are looked into. Certificates in PKCS#7 go down to about 15.
+/// The maximum nesting depth that is parsed. Certificates in PKCS#7 reach about 15.
 const DEPTH: u8 = 40;
 
 pub const SET: u8 = 0x31;
 
-/// One element in BER, with a length in any form.
+/// A BER element, with a definite or an indefinite length.
 #[derive(Clone, Copy)]
 pub struct Element<'a> {
     /// The first byte of its tag.
     pub tag: u8,
     pub contents: &'a [u8],
-    /// With tag, length and end-of-contents octets.
+    /// The complete encoding, including the tag, the length and any end-of-contents octets.
     pub whole: &'a [u8],
 }
 
 impl<'a> Element<'a> {
-    /// The elements inside; `None` if it is primitive, or its contents are malformed.
+    /// Returns the nested elements, or `None` if this element is primitive or its contents are malformed.
     pub fn children(&self) -> Option<Vec<Element<'a>>> {
         series(self.contents).filter(|_| self.tag & CONSTRUCTED != 0)
     }
@@ -38,13 +39,13 @@ impl<'a> Element<'a> {
     }
 }
 
-/// Why bytes do not begin with an element.
+/// The reason why a BER element could not be parsed.
 pub enum Malformed {
     Truncated,
     Invalid,
 }
 
-/// The first element, and the bytes after it.
+/// Parses the first element, and returns it with the remaining bytes.
 pub fn split(bytes: &[u8]) -> Result<(Element<'_>, &[u8]), Malformed> {
     split_within(bytes, DEPTH)
 }
@@ -70,7 +71,7 @@ fn split_within(bytes: &[u8], depth: u8) -> Result<(Element<'_>, &[u8]), Malform
     Ok((Element { tag, contents, whole: &bytes[..bytes.len() - rest.len()] }, rest))
 }
 
-/// The elements that follow one another in these bytes; `None` if anything else is among them.
+/// Parses consecutive elements. Returns `None` unless they cover the whole input.
 pub fn series(mut bytes: &[u8]) -> Option<Vec<Element<'_>>> {
     let mut elements = Vec::new();
     while !bytes.is_empty() {
@@ -81,14 +82,14 @@ pub fn series(mut bytes: &[u8]) -> Option<Vec<Element<'_>>> {
     Some(elements)
 }
 
-/// Whether the bytes are one SEQUENCE in which every length fits.
+/// Checks that the bytes are exactly one SEQUENCE in which all nested lengths are consistent.
 pub fn is_well_formed(bytes: &[u8]) -> bool {
     matches!(split(bytes), Ok((element, [])) if element.tag == SEQUENCE && element.is_well_formed(DEPTH))
 }
 
-/// The DER of one element in BER. What is no BER comes back as it is.
+/// Converts one BER element to DER. Input that is not valid BER is returned unchanged.
 pub fn to_der(ber: &[u8]) -> Secret {
-    // With room for longer headers, so that nothing secret moves and leaves a copy.
+    // Reserve capacity for longer headers: a reallocation would leave a copy of the secret in freed memory.
     let mut der = Zeroizing::new(Vec::with_capacity(2 * ber.len()));
     let mut rest = ber;
     match element(&mut rest, &mut der, DEPTH, false) {
@@ -97,7 +98,8 @@ pub fn to_der(ber: &[u8]) -> Secret {
     }
 }
 
-/// Reads the element that `rest` begins with, and writes it to the end of `der`; of a piece only what is in it.
+/// Converts the first element of `rest` and appends it to `der`. For a segment of a constructed string, appends only
+/// the contents.
 fn element(rest: &mut &[u8], der: &mut Vec<u8>, depth: u8, is_piece: bool) -> Option<()> {
     let (whole, start) = (*rest, der.len());
     let [tag, first, after @ ..] = whole else { return None };
@@ -132,7 +134,7 @@ fn element(rest: &mut &[u8], der: &mut Vec<u8>, depth: u8, is_piece: bool) -> Op
     Some(())
 }
 
-/// Reads elements up to an end mark, or to the end.
+/// Converts elements up to an end-of-contents marker or the end of the input.
 fn elements(rest: &mut &[u8], der: &mut Vec<u8>, depth: u8, are_pieces: bool) -> Option<()> {
     while !rest.is_empty() && !rest.starts_with(END) {
         element(rest, der, depth, are_pieces)?;
@@ -140,7 +142,7 @@ fn elements(rest: &mut &[u8], der: &mut Vec<u8>, depth: u8, are_pieces: bool) ->
     Some(())
 }
 
-/// The contents of an element that says its length, and what follows it.
+/// Parses a definite length whose first byte is `first`. Returns the element's contents and the remaining bytes.
 fn definite(first: u8, after: &[u8]) -> Option<(&[u8], &[u8])> {
     let (length, after) = match usize::from(first) {
         short @ ..0x80 => (short, after),
@@ -163,7 +165,7 @@ fn header(tag: u8, length: usize) -> Vec<u8> {
     }
 }
 
-/// The contents of an OCTET STRING with the tag [0] instead of its own, which may be in pieces in BER.
+/// Returns the contents of an OCTET STRING with the implicit tag `[0]`, joining the segments if it is constructed.
 pub fn pieces(mut from: Reader<'_>) -> Option<Vec<u8>> {
     if let Some(whole) = from.take(0x80) {
         return Some(whole.to_vec());
@@ -200,11 +202,11 @@ mod tests {
         let deep = [0x30, 0x80].repeat(100_000);
         for same in [
             &[0x30, 3, 2, 1, 5][..],
-            // A length that is longer than it must be, as in a certificate that somebody signed so.
+            // A non-minimal length encoding, which can occur in the signed part of a certificate.
             &[0x30, 0x81, 3, 2, 1, 5],
-            // A string that looks like BER.
+            // An OCTET STRING whose contents look like BER.
             &[4, 4, 0x30, 0x80, 0, 0],
-            // Cut, without an end, with more behind it, of open length and yet primitive, and longer than all memory.
+            // Truncated; no end-of-contents marker; trailing data; primitive with an indefinite length; a huge length.
             &[0x30, 0x80, 2, 1],
             &[0x30, 0x80, 2, 1, 5],
             &[0x30, 0x80, 0, 0, 0],

@@ -1,5 +1,5 @@
-//! Explains why DER or BER could not be imported: it is truncated, it is damaged, or it is well-formed and holds
-//! something that is not supported. Every reader of such data asks here after it has failed; nothing here accepts a file.
+//! Diagnoses why DER or BER input could not be imported: it is truncated, corrupt, or well-formed but unsupported. The
+//! parsers call this module after they have failed. It only builds errors, and never accepts a file.
 
 use crate::ber::{self, Element, Malformed};
 use crate::other_forms::{self, DH_PARAMETERS, DSA, DSA_PARAMETERS, EC_PARAMETERS, REQUEST, REVOCATIONS};
@@ -19,13 +19,13 @@ const CONTEXT_0: u8 = 0xa0;
 
 /// dhKeyAgreement (PKCS #3).
 const DH: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.113549.1.3.1");
-/// pkcs-5 (RFC 8018 §A.3). Its first numbers are the ciphers of PBES1.
+/// pkcs-5 (RFC 8018 §A.3). Its arcs up to `LAST_PBES1` identify the PBES1 ciphers.
 const PKCS5: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.113549.1.5");
 const LAST_PBES1: u32 = 11;
-/// The longest number of an ECDSA signature, in bytes: that of P-521.
+/// The maximum length of `r` or `s` in an ECDSA signature, in bytes (P-521).
 const MAX_SIGNATURE_NUMBER: usize = 66;
 
-/// The failure for a file that ends too early. `detail` says how that shows.
+/// Returns the error for a truncated file. `detail` describes the symptom.
 pub fn truncated(path: &Path, detail: &str) -> Problem {
     damaged(path, &format!("it is truncated: {detail}")).next("copy the whole file again.")
 }
@@ -49,8 +49,8 @@ pub fn check_complete(path: &Path, bytes: &[u8]) -> Result<(), Problem> {
     }
 }
 
-/// Whether a carriage return was put before each line feed. The result is longer than its own length says; with an
-/// indefinite length, it is complete once the conversion is undone.
+/// Detects binary data that was corrupted by an LF to CRLF conversion. Such data is longer than its encoded length or,
+/// with an indefinite length, parses once the conversion is undone.
 fn has_converted_line_ends(bytes: &[u8]) -> bool {
     let is_inserted = |index: usize| bytes[index..].starts_with(b"\r\n");
     let restored: Vec<_> =
@@ -61,7 +61,7 @@ fn has_converted_line_ends(bytes: &[u8]) -> bool {
     is_whole && line_feeds > 0 && bytes.len() - restored.len() == line_feeds
 }
 
-/// The failure for DER that no reader accepted. `label` is that of its PEM block, if it has one.
+/// Returns the error for DER that no parser accepted. `label` is the label of its PEM block, if any.
 pub fn explain(path: &Path, der: &[u8], label: Option<&str>) -> Problem {
     if let Err(failure) = check_complete(path, der) {
         return failure;
@@ -74,7 +74,7 @@ pub fn explain(path: &Path, der: &[u8], label: Option<&str>) -> Problem {
     })
 }
 
-/// The failure for a key of an algorithm or curve that is not supported.
+/// Returns the error for a key with an unsupported algorithm or curve.
 pub fn unsupported_key(path: &Path, what: &str) -> Problem {
     damaged(path, &format!("it is {what}, which is not supported")).next(IMPORTABLE)
 }
@@ -84,7 +84,7 @@ pub fn multi_prime(path: &Path) -> Problem {
         .next("make a new key here: such a key cannot be converted.")
 }
 
-/// The name of the algorithm in an AlgorithmIdentifier; for PBES2, the names of its key derivation and its cipher.
+/// Returns the name of the algorithm in an AlgorithmIdentifier; for PBES2, the names of its KDF and its cipher.
 pub fn algorithm_name(identifier: &[u8]) -> Option<String> {
     let fields = ber::split(identifier).ok()?.0.children()?;
     let algorithm = oid(fields.first()?)?;
@@ -116,7 +116,7 @@ fn tags(elements: &[Element<'_>]) -> Vec<u8> {
     elements.iter().map(|element| element.tag).collect()
 }
 
-/// Recognises a structure by the types of its fields.
+/// Identifies an ASN.1 structure by the tags of its fields, and returns the matching error.
 fn identify(path: &Path, element: Element<'_>) -> Option<Problem> {
     if element.tag == OID {
         return Some(other_forms::block(path, EC_PARAMETERS));
@@ -148,7 +148,7 @@ fn identify(path: &Path, element: Element<'_>) -> Option<Problem> {
     })
 }
 
-/// `private` is the key inside a PrivateKeyInfo; a public key has none.
+/// Diagnoses a rejected key. `private` is the key inside a PrivateKeyInfo, or `None` for a public key.
 fn key(path: &Path, algorithm: &Element<'_>, private: Option<&[u8]>) -> Option<Problem> {
     let algorithm = algorithm.children()?;
     let (identifier, parameters) = (algorithm.first()?, algorithm.get(1));
@@ -197,17 +197,17 @@ fn curve(path: &Path, parameters: Option<&Element<'_>>, is_private: bool) -> Pro
     }
 }
 
-/// An INTEGER without its leading zeros.
+/// Returns the bytes of an INTEGER without leading zeros.
 fn digits<'a>(number: &Element<'a>) -> &'a [u8] {
     &number.contents[number.contents.iter().take_while(|byte| **byte == 0).count()..]
 }
 
-/// An RSAPrivateKey with `otherPrimeInfos` (RFC 8017 §A.1.2).
+/// Checks for an RSAPrivateKey with `otherPrimeInfos` (RFC 8017 §A.1.2).
 fn is_multi_prime(fields: &[Element<'_>]) -> bool {
     fields.len() == 10 && fields[0].contents == [1]
 }
 
-/// The structures that consist of numbers alone.
+/// Diagnoses a SEQUENCE of INTEGERs: an RSA or DSA key, a signature, or domain parameters.
 fn numbers(path: &Path, fields: &[Element<'_>]) -> Option<Problem> {
     let lengths: Vec<_> = fields.iter().map(|field| digits(field).len()).collect();
     Some(match lengths[..] {
@@ -233,7 +233,7 @@ fn numbers(path: &Path, fields: &[Element<'_>]) -> Option<Problem> {
     })
 }
 
-/// A ContentInfo (RFC 5652 §3) from which no certificate was read.
+/// Diagnoses a ContentInfo (RFC 5652 §3) from which no certificate could be read.
 fn content_info(path: &Path, kind: ObjectIdentifier, content: Option<&Element<'_>>) -> Problem {
     let fields = || Some(tags(&content?.children()?.first()?.children()?));
     match kind {
@@ -251,7 +251,7 @@ fn content_info(path: &Path, kind: ObjectIdentifier, content: Option<&Element<'_
     }
 }
 
-/// A signed structure, by the tags of the fields that are signed.
+/// Diagnoses a signed structure, such as a certificate, CSR or CRL, from the tags of its signed fields.
 fn signed(path: &Path, tags: &[u8]) -> Option<Problem> {
     Some(match tags {
         [CONTEXT_0, INTEGER, ..] | [INTEGER, SEQUENCE, SEQUENCE, SEQUENCE, SEQUENCE, SEQUENCE] => {

@@ -1,5 +1,5 @@
-//! What the passwords of key files open: PBES2 (RFC 8018), the ciphers of old PKCS#12 files, and the MACs of all of
-//! them (RFC 7292, RFC 9579).
+//! Password-based decryption and authentication of key files: PBES2 (RFC 8018), the legacy PKCS#12 ciphers, and the
+//! PKCS#12 MACs (RFC 7292, RFC 9579).
 
 use crate::read::{damaged, wrong_password};
 use pkcs5::pbes2::Kdf;
@@ -12,33 +12,34 @@ use strongroom_crypto::hash::{Context, Hmac};
 use strongroom_crypto::triple_des::{self, BlockCipher, Schedule};
 use strongroom_crypto::{Direction, Hash, Mode, Secret, derive};
 
-/// The most iterations of a password's derivation: a stranger's file chooses the number.
+/// The maximum KDF iteration count. The count comes from an untrusted file, so it must be limited.
 const MOST_ITERATIONS: u32 = 10_000_000;
 
-/// pkcs-12PbeIds (RFC 7292 §C), without the last number.
+/// The OID prefix pkcs-12PbeIds (RFC 7292 §C). One more arc selects the cipher.
 const PBE: &[u8] = &[0x06, 0x0a, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x0c, 0x01];
 const PBE_TRIPLE_DES: u8 = 3;
 const PBE_RC2_128: u8 = 5;
 const PBE_RC2_40: u8 = 6;
 /// id-PBMAC1 (RFC 9579).
 const PBMAC1: &[u8] = &[0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x05, 0x0e];
-/// digestAlgorithm (RFC 8018 §B.1), without the last number: 7 is HMAC with the first hash of `HASHES`.
+/// The OID prefix digestAlgorithm (RFC 8018 §B.1). One more arc selects the HMAC: 7 is the first hash in `HASHES`.
 const HMAC: &[u8] = &[0x06, 0x08, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x02];
 const HASHES: [Hash; 7] =
     [Hash::Sha1, Hash::Sha224, Hash::Sha256, Hash::Sha384, Hash::Sha512, Hash::Sha512_224, Hash::Sha512_256];
 
-/// Why a password opens nothing.
+/// The reason why password-based decryption or MAC verification failed.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Fault {
     Unsupported,
     /// Deriving a key would take too long or too much memory.
     Endless,
-    /// The password is another one, or the file was altered.
+    /// The password is wrong, or the file was altered.
     Password,
 }
 
 impl Fault {
-    /// The failure for this file. `unsupported`: the one for a way of encryption that is not read.
+    /// Converts this into a user-facing error for the file at `path`. `unsupported` builds the error for an unsupported
+    /// encryption scheme.
     pub fn of(self, path: &Path, unsupported: impl FnOnce() -> Problem) -> Problem {
         match self {
             Fault::Unsupported => unsupported(),
@@ -48,10 +49,10 @@ impl Fault {
     }
 }
 
-/// How something is encrypted: an AlgorithmIdentifier.
+/// A password-based encryption scheme, parsed from an AlgorithmIdentifier.
 pub enum Scheme<'a> {
     Pbes2(Box<pkcs5::pbes2::Parameters>),
-    /// One of PKCS#12's own ciphers.
+    /// One of the legacy ciphers that PKCS#12 itself defines.
     Old {
         cipher: u8,
         salt: &'a [u8],
@@ -124,7 +125,7 @@ fn rc2_cbc(key: &[u8], iv: &[u8], text: &mut [u8]) {
     }
 }
 
-/// The text without its padding (RFC 8018 §6.1.1).
+/// Removes the padding (RFC 8018 §6.1.1). Returns `None` if it is invalid.
 pub fn unpadded(mut text: Secret, block: usize) -> Option<Secret> {
     let padding = usize::from(*text.last()?);
     let length = text.len().checked_sub(padding)?;
@@ -134,13 +135,13 @@ pub fn unpadded(mut text: Secret, block: usize) -> Option<Secret> {
     (is_padding && (length + padding).is_multiple_of(block)).then_some(text)
 }
 
-/// A number that fits.
+/// Reads an unsigned INTEGER. Returns `None` if it does not fit into a `u32`.
 fn number(reader: &mut Reader<'_>) -> Option<u32> {
     let digits = reader.unsigned()?;
     (digits.len() <= 4).then(|| digits.iter().fold(0, |number, digit| number << 8 | u32::from(*digit)))
 }
 
-/// What PKCS#12 derives from a password: its numbers in RFC 7292 §B.3.
+/// What the PKCS#12 KDF derives. The values are the ID bytes of RFC 7292 §B.3.
 #[derive(Clone, Copy)]
 enum Purpose {
     Key = 1,
@@ -148,7 +149,7 @@ enum Purpose {
     Mac = 3,
 }
 
-/// PKCS#12's own derivation (RFC 7292 §B.2), for SHA-1 and SHA-2.
+/// Derives `length` bytes with the PKCS#12 KDF (RFC 7292 §B.2). Supports SHA-1 and SHA-2.
 fn derived(
     hash: Hash,
     purpose: Purpose,
@@ -157,7 +158,7 @@ fn derived(
     iterations: u32,
     length: usize,
 ) -> Secret {
-    // What the hash takes at a time.
+    // The block size of the hash function, in bytes.
     let block = if matches!(hash, Hash::Sha1 | Hash::Sha224 | Hash::Sha256) { 64 } else { 128 };
     let password = String::from_utf8_lossy(password);
     let password: Vec<_> = password.encode_utf16().chain([0]).flat_map(u16::to_be_bytes).collect();
@@ -191,7 +192,7 @@ fn derived(
     out
 }
 
-/// Checks the MAC of a PKCS#12 file: the parts of its MacData.
+/// Verifies the MAC of a PKCS#12 file. `mac` holds the fields of its MacData.
 pub fn authenticate(mut mac: Reader<'_>, content: &[u8], password: &[u8]) -> Result<(), Fault> {
     let mut read = || {
         let mut info = mac.sequence()?;
@@ -217,7 +218,7 @@ pub fn authenticate(mut mac: Reader<'_>, content: &[u8], password: &[u8]) -> Res
     if found == Secret::from(expected) { Ok(()) } else { Err(Fault::Password) }
 }
 
-/// The hash and the key of a PBMAC1 (RFC 9579 §4).
+/// Parses PBMAC1 parameters (RFC 9579 §4), and returns the HMAC's hash function and the derived key.
 fn pbmac1(mut algorithm: Reader<'_>, password: &[u8]) -> Result<(Hash, Secret), Fault> {
     fn hmac(mut algorithm: Reader<'_>) -> Option<Hash> {
         let &[number] = algorithm.take_whole(OID)?.strip_prefix(HMAC)? else { return None };
@@ -248,8 +249,8 @@ mod tests {
     use super::*;
     use strongroom_crypto::der::{SEQUENCE, element, integer};
 
-    /// A MacData with PBMAC1: HMAC-SHA-256, by a key of 32 bytes that PBKDF2 makes with HMAC-SHA-512. Python computed
-    /// the expected value.
+    /// Verifies a MacData with PBMAC1: HMAC-SHA-256, with a 32-byte key from PBKDF2-HMAC-SHA-512. The expected value
+    /// was computed with Python.
     #[test]
     fn pbmac1_of_a_text() {
         let hmac = |number| element(SEQUENCE, &[HMAC, &[number], &[5, 0]]);

@@ -1,4 +1,4 @@
-//! JSON Web Keys: one, a list, or a set of them (RFC 7517, RFC 7518, RFC 8037).
+//! Parses JSON Web Keys: a single key, an array of keys, or a JWK Set (RFC 7517, RFC 7518, RFC 8037).
 
 use crate::diagnosis::{multi_prime, unsupported_key};
 use crate::read::{IMPORTABLE, Item, Kind, damaged};
@@ -15,7 +15,8 @@ use strongroom_crypto::{Curve, Edwards, Montgomery, RsaPublic, Secret, edwards, 
 
 const PRINTABLE_STRING: u8 = 0x13;
 
-/// The members have the names of the standard. Secrets stay where they are in the file's text.
+/// A JSON Web Key, with the standard's member names. Secret members borrow from the file's text, so they are not
+/// copied.
 #[derive(Deserialize)]
 struct Key<'a> {
     kty: &'a str,
@@ -45,7 +46,7 @@ enum File<'a> {
     One(#[serde(borrow)] Key<'a>),
 }
 
-/// The keys in a text, with the certificates that they bring; `None` if it is no JSON Web Key.
+/// Parses the keys in `text`, with their `x5c` certificates. Returns `None` if the text is not a JSON Web Key.
 pub fn items(path: &Path, text: &str) -> Option<Result<Vec<Item>, Problem>> {
     let keys = match serde_json::from_str(text).ok()? {
         File::Set { keys } | File::List(keys) => keys,
@@ -83,7 +84,7 @@ fn decoded(text: &str) -> Option<Secret> {
     URL_SAFE_NO_PAD.decode(text.trim_end_matches('=')).ok().map(Secret::from)
 }
 
-/// A number without leading zeros.
+/// Decodes a base64url integer and strips its leading zeros.
 fn number(text: &str) -> Option<Vec<u8>> {
     Some(decoded(text)?.iter().copied().skip_while(|byte| *byte == 0).collect())
 }
@@ -139,7 +140,7 @@ fn kind(key: &Key<'_>) -> Option<Kind> {
             Some(private.map_or_else(|| Kind::Public(pkcs8::public_info(&[oid], &public)), Kind::Private))
         }
         _ => {
-            // `A256GCM` and `A128KW`, but not `A128CBC-HS256`: that key is one half for a MAC.
+            // `A256GCM` and `A128KW` are AES keys. `A128CBC-HS256` is not, because half of it is a MAC key.
             let is_aes = key.alg.is_some_and(|name| name.starts_with('A') && !name.contains("-HS"));
             Some(Kind::Secret(if is_aes { CKK_AES } else { CKK_GENERIC_SECRET }, decoded(key.k?)?))
         }
@@ -171,7 +172,7 @@ mod tests {
         assert!(kinds(&ED25519[..60]).is_none());
     }
 
-    /// RFC 7517, appendix A.3, and a public key with a certificate chain of no certificate.
+    /// Parses a JWK Set with an Ed25519 key and the symmetric keys of RFC 7517, appendix A.3.
     #[test]
     fn a_set_has_all_kinds_of_keys() {
         let set = format!(

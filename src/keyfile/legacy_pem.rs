@@ -12,7 +12,7 @@ use strongroom_base::problem::Problem;
 use strongroom_crypto::{Direction, Mode, Secret, aes, triple_des};
 
 const AES_BLOCK: usize = 16;
-/// The salt is the beginning of the IV.
+/// The length of the salt, in bytes. The salt is a prefix of the IV.
 const SALT_LENGTH: usize = 8;
 
 /// Each cipher's name, key length and block length, in bytes.

@@ -1,5 +1,6 @@
-//! Reads and writes the files in which other programs keep keys and certificates: PEM, DER and BER, PKCS#7, PKCS#8, PKCS#12,
-//! JSON Web Keys, OpenSSH and PuTTY. It needs no token, and asks for passwords only through a callback. Start with [`read`].
+//! Parsers and encoders for key and certificate files: PEM, DER and BER, PKCS#7, PKCS#8, PKCS#12, JSON Web Keys,
+//! OpenSSH and PuTTY. This crate needs no token, and obtains passwords only through a callback. The entry point is
+//! [`read`].
 #![forbid(unsafe_code)]
 
 pub mod ber;

@@ -1,4 +1,4 @@
-//! The names of curves and parameter sets, as messages and options spell them.
+//! Display names of curves and parameter sets, as used in messages and command-line options.
 
 use strongroom_crypto::{Curve, ml_dsa, ml_kem, slh_dsa};
 
@@ -24,7 +24,7 @@ pub fn ml_dsa_name(set: ml_dsa::Set) -> &'static str {
     }
 }
 
-/// The parameter set as the command writes it; FIPS 205 has capitals.
+/// Returns the name of the parameter set as the CLI spells it, in lower case. FIPS 205 uses upper case.
 pub fn slh_dsa_name(set: slh_dsa::Set) -> &'static str {
     match set {
         slh_dsa::Set::Sha2_128s => "sha2-128s",

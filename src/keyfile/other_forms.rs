@@ -1,5 +1,5 @@
-//! Files that `key import` cannot read: what they are, and the command that converts them. To add one: a row in
-//! `FORMS`.
+//! Recognises file formats that `key import` does not support, so that the error can name the format and a command that
+//! converts it. To add a format, add a row to `FORMATS`.
 
 use crate::diagnosis::truncated;
 use crate::pem;
@@ -8,15 +8,15 @@ use std::path::Path;
 use strongroom_base::path::quoted;
 use strongroom_base::problem::Problem;
 
-/// How a form is recognised.
+/// How a file format is detected.
 enum Sign {
-    /// The first bytes of the file.
+    /// The file starts with these bytes.
     Start(&'static [u8]),
-    /// Bytes that have more forms than one.
+    /// A predicate on the file's bytes, for formats without one fixed prefix.
     Like(fn(&[u8]) -> bool),
-    /// Words somewhere in a text.
+    /// The file's text contains this string.
     Words(&'static str),
-    /// The label of a PEM block, or its first words.
+    /// The label of a PEM block starts with this string.
     Block(&'static str),
 }
 
@@ -25,7 +25,7 @@ use Sign::{Block, Like, Start, Words};
 struct Form {
     sign: Sign,
     what: &'static str,
-    /// FILE stands for the file's name.
+    /// Advice for the user. `FILE` is replaced by the file's path.
     next: &'static str,
 }
 
@@ -66,7 +66,7 @@ const FORMS: &[Form] = &[
          converts it.",
     ),
     form(
-        // The version, and the length of a salt.
+        // The format version, followed by the salt length.
         Like(|bytes| matches!(bytes, [0, 0, 0, 1 | 2, 0, 0, 0, 20, ..])),
         "a key store of Bouncy Castle (BKS)",
         "`keytool -importkeystore -srckeystore FILE -srcstoretype BKS -destkeystore new.p12 -deststoretype PKCS12 \
@@ -97,9 +97,9 @@ const FORMS: &[Form] = &[
         "a key of Dropbear",
         "`dropbearconvert dropbear openssh FILE new` converts it.",
     ),
-    // An old packet with a secret or public key, of one or two bytes of length, and of version 4.
+    // An old-format, version 4 secret-key or public-key packet, with a length field of one or two bytes.
     form(Like(|bytes| matches!(bytes, [0x94 | 0x98, _, 4, ..] | [0x95 | 0x99, _, _, 4, ..])), OPENPGP, GNUPG),
-    // Its MAC is also for the comment, whose bytes then depend on the Windows that wrote it.
+    // The MAC also covers the comment, whose encoding depends on the Windows system that wrote the file.
     form(
         Like(|bytes| bytes.starts_with(b"PuTTY-User-Key-File-") && std::str::from_utf8(bytes).is_err()),
         "a key of PuTTY whose comment is not in UTF-8",
@@ -184,7 +184,8 @@ fn known(path: &Path, fits: impl Fn(&Sign) -> bool) -> Option<Problem> {
     FORMS.iter().find(|form| fits(&form.sign)).map(|form| refused(path, form))
 }
 
-/// The failure for a file of another form, if it is known. `text` is what it says, if it is a text.
+/// Returns the error for a file in a known but unsupported format, or `None` if the format is not recognised. `text` is
+/// the file's content if it is a text file.
 pub fn file(path: &Path, bytes: &[u8], text: &str) -> Option<Problem> {
     let is_incomplete =
         || serde_json::from_str::<serde::de::IgnoredAny>(text).is_err_and(|error| error.is_eof());
@@ -199,7 +200,7 @@ pub fn file(path: &Path, bytes: &[u8], text: &str) -> Option<Problem> {
     })
 }
 
-/// The failure for a file that is nothing of all this.
+/// Returns the error for a file whose format is not recognised at all.
 pub fn unknown(path: &Path, bytes: &[u8]) -> Problem {
     if !bytes.trim_ascii().is_empty() && pem::BEGIN.as_bytes().starts_with(bytes.trim_ascii()) {
         return truncated(path, "it ends within its first line");
@@ -216,13 +217,13 @@ pub fn unknown(path: &Path, bytes: &[u8]) -> Problem {
     }
 }
 
-/// The failure for a PEM block that cannot be imported.
+/// Returns the error for a PEM block that cannot be imported.
 pub fn block(path: &Path, tag: &str) -> Problem {
     let known = known(path, |sign| matches!(sign, Block(block) if tag.starts_with(block)));
     known.unwrap_or_else(|| damaged(path, &format!("it holds a PEM block {tag:?}, which is not supported")))
 }
 
-/// The failure for a text whose blocks are no PEM, such as OpenPGP's.
+/// Returns the error for a text whose blocks do not parse as PEM, such as OpenPGP's ASCII armour.
 pub fn blocks(path: &Path, text: &[u8]) -> Problem {
     let text = pem::text(text).unwrap_or_default();
     let text = String::from_utf8_lossy(&text);
@@ -236,7 +237,7 @@ pub fn blocks(path: &Path, text: &[u8]) -> Problem {
     })
 }
 
-/// The failure for a private key that is encrypted with a method that is not supported, such as PBES1.
+/// Returns the error for a private key that is encrypted with an unsupported scheme, such as PBES1.
 pub fn old_encryption(path: &Path, what: &str) -> Problem {
     let command = "openssl pkcs8 -topk8 -provider legacy -provider default -in";
     damaged(path, what).next(format!("`{command} {} -out new.pem` encrypts it anew.", quoted(path)))

@@ -1,5 +1,5 @@
-//! PEM (RFC 7468): reads the blocks of a file, forgiving what editors and copying do to it; writes blocks; and
-//! writes an Ed25519 public key (RFC 8410) in the form that `openssl pkey -pubin` reads.
+//! Reads and writes PEM (RFC 7468). The parser tolerates the changes that editors and copy-and-paste make to a file.
+//! Also reads and writes Ed25519 public keys (RFC 8410) in the format of `openssl pkey -pubin`.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
@@ -14,8 +14,9 @@ pub const BEGIN: &str = "-----BEGIN ";
 pub const END: &str = "-----END ";
 const DASHES: &str = "-----";
 
-/// The text of a file, if there is PEM in it. Spaces around its lines are removed, and what marks a quotation in a mail:
-/// copying from a terminal, a YAML file or a mail adds them. The `\n` of a JSON file becomes a new line.
+/// Returns the normalised text of a file, or `None` if it contains no PEM. Strips whitespace around lines and e-mail
+/// quote markers, which are added by copying from a terminal, a YAML file or an e-mail. Converts JSON's `\n` escapes to
+/// newlines.
 pub fn text(bytes: &[u8]) -> Option<Secret> {
     let text = config::text(bytes).unwrap_or_else(|_| String::from_utf8_lossy(bytes).into_owned());
     let text = if text.contains(BEGIN) { text } else { unpacked(&text)? };
@@ -37,12 +38,12 @@ pub fn text(bytes: &[u8]) -> Option<Secret> {
     Some(Secret::from(lines.into_bytes()))
 }
 
-/// The PEM that stands in a text as base64, as in a Kubernetes secret or a kubeconfig.
+/// Extracts base64-encoded PEM from a text, such as a Kubernetes secret or a kubeconfig.
 fn unpacked(text: &str) -> Option<String> {
     let is_digit = |c: char| c.is_ascii_alphanumeric() || matches!(c, '+' | '/');
     let mut joined = String::with_capacity(text.len() + 1);
     for line in text.lines().map(str::trim) {
-        // A line of nothing else goes on with the one before.
+        // A line that is entirely base64 continues the previous line.
         if !line.trim_end_matches('=').chars().all(is_digit) {
             joined.push('\n');
         }
@@ -52,14 +53,14 @@ fn unpacked(text: &str) -> Option<String> {
     let long = joined.split(|c| !is_digit(c)).filter(|digits| digits.len() > BEGIN.len());
     let texts = long.filter_map(|digits| match STANDARD_NO_PAD.decode(digits) {
         Ok(bytes) => Some(String::from_utf8_lossy(&bytes).into_owned()),
-        // Cut: a block without an end says so.
+        // Truncated base64: return a block without an END line, so that it is reported as truncated.
         Err(_) => digits.starts_with(&begin).then(|| format!("{BEGIN}?")),
     });
     let found: Vec<_> = texts.filter(|text| text.contains(BEGIN)).collect();
     (!found.is_empty()).then(|| found.join("\n"))
 }
 
-/// All blocks of a file; `None` if one is damaged or cut, or if there is none.
+/// Parses all PEM blocks of a file. Returns `None` if there are none, or if any is corrupt or truncated.
 pub fn blocks(bytes: &[u8]) -> Option<Vec<Pem>> {
     let text = text(bytes)?;
     let begun = text.windows(BEGIN.len()).filter(|window| *window == BEGIN.as_bytes()).count();
@@ -73,7 +74,8 @@ pub fn is_truncated(text: &str) -> bool {
     ends_within_begin(text) || !text.split(BEGIN).skip(1).all(has_end)
 }
 
-/// Dashes alone do not count: they also end a mail or a YAML document.
+/// Checks whether the text ends in the middle of a BEGIN marker. Dashes alone do not count, because they can also end
+/// an e-mail or a YAML document.
 fn ends_within_begin(text: &str) -> bool {
     text.lines().last().is_some_and(|line| line.len() > DASHES.len() && BEGIN.starts_with(line))
 }
@@ -82,7 +84,8 @@ pub fn encode(tag: &str, der: Vec<u8>) -> String {
     pem::encode_config(&Pem::new(tag, der), EncodeConfig::new().set_line_ending(LineEnding::LF))
 }
 
-/// The DER in a file, which may be PEM with a block whose tag ends in this word.
+/// Reads a file and returns the contents of its first PEM block whose label ends in `tag`. If there is no such block,
+/// returns the file's bytes, assuming that they are DER.
 pub fn der_of(path: &Path, tag: &str) -> Result<Vec<u8>, Problem> {
     let bytes = std::fs::read(path).map_err(|error| {
         Problem::new(format!("{}: {error}.", path.display())).next("name a file you can read.")

@@ -1,5 +1,5 @@
-//! PKCS#12 (RFC 7292): safes of keys and certificates, with a MAC over all of them. `encryption` has what the password
-//! opens.
+//! Parses PKCS#12 files (RFC 7292): safes that hold keys and certificates, with one MAC over all of them. Decryption
+//! and MAC verification are in `encryption`.
 
 use crate::encryption::{Fault, Scheme, authenticate};
 use crate::read::{self, Item, Kind, damaged};
@@ -12,7 +12,7 @@ use strongroom_base::problem::Problem;
 use strongroom_crypto::der::{INTEGER, OCTET_STRING, OID, Reader, SEQUENCE};
 use strongroom_crypto::{Secret, pkcs8};
 
-/// An element [0]: the content that an identifier before it names.
+/// The tag `[0]`, which wraps content whose type is given by the preceding OID.
 pub const CONTENT: u8 = 0xa0;
 const SET: u8 = 0x31;
 const BMP_STRING: u8 = 0x1e;
@@ -20,18 +20,18 @@ const BMP_STRING: u8 = 0x1e;
 /// id-data and id-encryptedData (RFC 5652).
 const DATA: &[u8] = &[0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x07, 0x01];
 const ENCRYPTED_DATA: &[u8] = &[0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x07, 0x06];
-/// bagtypes (RFC 7292 §D), without the last number.
+/// The OID prefix bagtypes (RFC 7292 §D). One more arc selects the bag type.
 const BAG: &[u8] = &[0x06, 0x0b, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x0c, 0x0a, 0x01];
 const KEY: &[u8] = &[1];
 const ENCRYPTED_KEY: &[u8] = &[2];
 const CERTIFICATE: &[u8] = &[3];
 const SECRET: &[u8] = &[5];
-/// x509Certificate.
+/// The OID x509Certificate, which marks an X.509 certificate in a CertBag.
 const X509: &[u8] = &[0x06, 0x0a, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x09, 0x16, 0x01];
 /// friendlyName and localKeyId (RFC 2985).
 const NAME: &[u8] = &[0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x09, 0x14];
 const KEY_ID: &[u8] = &[0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x09, 0x15];
-/// AES, whatever its mode (CSOR): 2.16.840.1.101.3.4.1.
+/// The OID prefix of AES in all modes (NIST CSOR): 2.16.840.1.101.3.4.1.
 const AES: &[u8] = &[0x60, 0x86, 0x48, 0x01, 0x65, 0x03, 0x04, 0x01];
 
 /// Whether the DER looks like a PKCS#12 file (PFX), with or without a MAC.
@@ -40,7 +40,7 @@ pub fn is_one(der: &[u8]) -> bool {
     version() == Some(&[3])
 }
 
-/// Why a file is not read.
+/// The reason why a PKCS#12 file could not be read.
 enum Refused {
     Damaged,
     Protected(Fault),
@@ -56,24 +56,24 @@ fn there<T>(part: Option<T>) -> Result<T, Refused> {
     part.ok_or(Refused::Damaged)
 }
 
-/// One thing in a safe.
+/// A decrypted SafeBag: one key or certificate with its attributes.
 struct Bag {
     kind: Vec<u8>,
     /// A PrivateKeyInfo or a certificate.
     value: Secret,
     name: Option<String>,
-    /// What a key and its certificate have in common.
+    /// The localKeyId attribute, which links a key to its certificate.
     key_id: Option<Vec<u8>>,
 }
 
-/// The advice to convert the file into one that can be read. The output has another name: `openssl` would otherwise
-/// overwrite what it still reads.
+/// Returns advice on converting the file to a supported format. The output file has a different name, because `openssl`
+/// would otherwise overwrite its input while reading it.
 fn anew(path: &Path) -> String {
     let command = "openssl pkcs12 -provider legacy -provider default -nodes -in";
     format!("`{command} {} -out new.pem` takes out what is in it; import that, and delete it.", quoted(path))
 }
 
-/// The content that the MAC is for, and the MAC.
+/// Splits a PFX into the authenticated content and its MacData, if any.
 fn parts<'a>(der: &'a [u8]) -> Option<(&'a [u8], Option<Reader<'a>>)> {
     let mut file = Reader::new(der);
     let mut whole = file.sequence()?;
@@ -91,7 +91,7 @@ fn is_signed(der: &[u8]) -> Option<bool> {
     Some(whole.sequence()?.take(OID)? == const_oid::db::rfc5911::ID_SIGNED_DATA.as_bytes())
 }
 
-/// The bags in a safe: a ContentInfo, encrypted or not.
+/// Parses the bags in one safe, which is a plain or an encrypted ContentInfo.
 fn safe(mut info: Reader<'_>, password: &[u8]) -> Result<Vec<Bag>, Refused> {
     let kind = there(info.take_whole(OID))?;
     let mut content = Reader::new(there(info.take(CONTENT))?);
@@ -108,7 +108,7 @@ fn safe(mut info: Reader<'_>, password: &[u8]) -> Result<Vec<Bag>, Refused> {
             let (scheme, ciphertext) = there(parts())?;
             Scheme::read(scheme)?.open(&ciphertext, password)?
         }
-        // Encrypted for a public key.
+        // Encrypted to a public key rather than with a password.
         _ => return Err(Fault::Unsupported.into()),
     };
     let bags = ber::to_der(&bags);
@@ -126,7 +126,7 @@ fn bag(mut bag: Reader<'_>, password: &[u8]) -> Result<Bag, Refused> {
         let (scheme, ciphertext) = there(read::encrypted_parts(value))?;
         Ok(Scheme::read(scheme)?.open(ciphertext, password)?)
     };
-    // A certificate or a secret key stands in an OCTET STRING after the identifier of its form.
+    // A certificate or secret key is wrapped in an OCTET STRING, after the OID of its type.
     let inner = |form: Option<&[u8]>| {
         let mut inner = Reader::new(value).sequence()?;
         let name = inner.take_whole(OID)?;
@@ -154,7 +154,7 @@ fn bag(mut bag: Reader<'_>, password: &[u8]) -> Result<Bag, Refused> {
     Ok(Bag { kind: kind.to_vec(), value, name, key_id })
 }
 
-/// The text of a BMPString: UTF-16 in many a file.
+/// Decodes a BMPString. Many files actually use UTF-16.
 fn text(bytes: &[u8]) -> String {
     let units: Vec<_> = bytes.as_chunks().0.iter().copied().map(u16::from_be_bytes).collect();
     String::from_utf16_lossy(&units).trim_end_matches('\0').to_owned()
@@ -175,7 +175,7 @@ fn bags(path: &Path, der: &[u8], password: &[u8]) -> Result<Vec<Bag>, Problem> {
         Some(true) => refused(Fault::Unsupported.into()),
         _ => refused(Refused::Damaged),
     })?;
-    // Without a MAC anybody could have changed the file, so nothing in it is used.
+    // Without a MAC, tampering cannot be detected, so the whole file is rejected.
     let mac = mac.ok_or_else(|| damaged(path, "it has no MAC").next(anew(path)))?;
     let read = || -> Result<_, Refused> {
         authenticate(mac, content, password)?;
@@ -189,7 +189,7 @@ fn bags(path: &Path, der: &[u8], password: &[u8]) -> Result<Vec<Bag>, Problem> {
     read().map_err(refused)
 }
 
-/// A secret key: a PrivateKeyInfo, as Java writes it.
+/// Parses a secret key, which Java stores as a PrivateKeyInfo.
 fn secret(path: &Path, info: &[u8]) -> Result<Kind, Problem> {
     let read = || {
         let mut info = Reader::new(info).sequence()?;
@@ -205,7 +205,7 @@ fn secret(path: &Path, info: &[u8]) -> Result<Kind, Problem> {
 
 /// Checks that the certificate which the file assigns to a key has the same public key.
 fn belongs(path: &Path, key: &Bag, bags: &[Bag]) -> Result<(), Problem> {
-    // `read::private` refuses a key that cannot be read, and `material` an invalid one.
+    // An unparsable key is rejected later by `read::private`, and an invalid one here by `material`.
     let (Some(id), Ok(private)) = (&key.key_id, pkcs8::decode(&key.value)) else { return Ok(()) };
     let info =
         public_info(&material(&private).map_err(|failure| failure.about(&path.display().to_string()))?);

@@ -1,5 +1,5 @@
-//! Reads files of keys and certificates, and checks all that can be checked without a token. If any part of a file
-//! is damaged, nothing in it is imported.
+//! Reads key and certificate files, detects their format, and validates them as far as possible without a token. If any
+//! part of a file is corrupt, nothing in it is imported.
 
 use crate::encryption::Scheme;
 use crate::sound::pss_public;
@@ -16,34 +16,34 @@ use strongroom_crypto::der::{OCTET_STRING, OID, Reader, SEQUENCE};
 use strongroom_crypto::pkcs8::{self, PrivateKey};
 use strongroom_model::config;
 
-/// The largest file that is read, in bytes. RSA-8192 with a long chain of certificates needs a hundredth of it.
+/// The maximum file size, in bytes. An RSA-8192 key with a long certificate chain needs about 1% of this.
 const LARGEST: u64 = 4 << 20;
 
 /// id-RSASSA-PSS (RFC 4055).
 pub const PSS_OID: &[u8] = &[0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, 0x0a];
-/// PKCS#7's identifiers (RFC 5652), without the last number.
+/// The OID prefix of the PKCS#7 content types (RFC 5652). One more arc selects the type.
 const PKCS7_OID: &[u8] = &[0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x07];
 const SIGNED_DATA: &[u8] = &[2];
 
-/// The private keys that can be imported.
+/// Advice for error messages that lists the supported private key types.
 pub const IMPORTABLE: &str = "RSA, the NIST and brainpool curves, secp256k1 (curves by name), Ed25519, X25519, Ed448 and X448 can be imported.";
 
 /// One key or certificate in a file.
 pub struct Item {
     pub kind: Kind,
-    /// The name that the file gives it.
+    /// The item's name in the file, if it has one.
     pub name: Option<String>,
 }
 
 pub enum Kind {
     Private(PrivateKey),
-    /// An RSA key that signs with PSS alone.
+    /// An RSA key that is restricted to PSS signatures.
     PssPrivate(PrivateKey),
-    /// SubjectPublicKeyInfo.
+    /// A DER-encoded SubjectPublicKeyInfo.
     Public(Vec<u8>),
-    /// CKA_KEY_TYPE and the key.
+    /// A secret key: its CKA_KEY_TYPE and its value.
     Secret(u64, Secret),
-    /// X.509.
+    /// An encoded X.509 certificate.
     Certificate(Vec<u8>),
 }
 
@@ -54,8 +54,8 @@ pub enum Encoding {
     Base64,
 }
 
-/// The characters of a text file without its byte order mark, whitespace, trailing NULs and enclosing quotes. `None`: it
-/// is no text.
+/// Returns a file's text without its byte order mark, whitespace, trailing NULs and enclosing quotes, or `None` if it
+/// is not a text file.
 fn bare_text(bytes: &[u8]) -> Option<Secret> {
     let text = Secret::from(config::text(bytes).ok()?.into_bytes());
     let mut packed = String::with_capacity(text.len());
@@ -68,7 +68,8 @@ fn bare_text(bytes: &[u8]) -> Option<Secret> {
 
 /// Whether the bytes of a file may be a key written as text, in hex or base64.
 pub fn is_text(bytes: &[u8]) -> bool {
-    /// Fewer characters could be random bytes. For this many the probability is below 2^-31, and for 32 below 2^-55.
+    /// Shorter input could be a random binary key that happens to look like text. The probability of that is below
+    /// 2^-31 for 16 bytes, and below 2^-55 for 32.
     const MIN_CHARACTERS: usize = 16;
     let Some(text) = bare_text(bytes).filter(|text| text.len() >= MIN_CHARACTERS) else { return false };
     let padding = text.iter().rev().take_while(|byte| **byte == b'=').count();
@@ -77,7 +78,7 @@ pub fn is_text(bytes: &[u8]) -> bool {
     text[..text.len() - padding].iter().all(is_base64) || text.iter().all(is_hex)
 }
 
-/// Reads hex with or without colons. `0x` may stand before all of it, or before each byte of a list.
+/// Decodes hex with or without colons. A `0x` prefix may precede the whole string, or each byte of a list.
 fn decode_hex(text: &str) -> Option<Vec<u8>> {
     let text = Secret::from(text.to_ascii_lowercase().into_bytes());
     let text = std::str::from_utf8(&text).ok()?;
@@ -117,7 +118,7 @@ pub fn wrong_password(path: &Path) -> Problem {
     )
 }
 
-/// Reads a whole file. Refuses one that is empty, or larger than any file of keys.
+/// Reads a whole file. Rejects it if it is empty or larger than `MAX_FILE_SIZE`.
 pub fn file(path: &Path) -> Result<Secret, Problem> {
     let unreadable = |e: std::io::Error| {
         Problem::new(format!("{}: {e}.", path.display())).next("name a file you can read.")
@@ -137,12 +138,13 @@ pub fn file(path: &Path) -> Result<Secret, Problem> {
     }
 }
 
-/// The file's name without its extension: the label if the file gives no better one.
+/// Returns the file name without its extension. This is the default label if the file contains no name.
 pub fn stem(path: &Path) -> String {
     path.file_stem().map(OsStr::to_string_lossy).unwrap_or_default().into_owned()
 }
 
-/// A secret key's bytes. `encoding`: `None` if nobody said how they stand in the file.
+/// Reads a raw secret key from a file. `encoding` is `None` if the user did not specify one; a file that looks like hex
+/// or base64 is then rejected as ambiguous.
 pub fn secret(path: &Path, encoding: Option<Encoding>) -> Result<Secret, Problem> {
     let bytes = file(path)?;
     let packed = bare_text(&bytes);
@@ -166,10 +168,11 @@ pub fn secret(path: &Path, encoding: Option<Encoding>) -> Result<Secret, Problem
     read.filter(|read| !read.is_empty()).map(Secret::from).ok_or_else(|| damaged(path, what))
 }
 
-/// The keys and certificates in a file of any form that can be read; the content decides which form it is.
+/// Reads the keys and certificates in a file of any supported format. The format is detected from the content.
 pub fn keys(path: &Path, passwords: &mut Passwords<'_>) -> Result<Vec<Item>, Problem> {
     let bytes = file(path)?;
-    // No text begins with a long or indefinite length. PEM inside such a file is the content of a signed message.
+    // A SEQUENCE tag with a long or indefinite length cannot be the start of a text. Any PEM inside such a file is the
+    // payload of a signed message.
     let is_binary = matches!(bytes[..], [SEQUENCE, 0x80..=0x84, ..]);
     let items = if !is_binary && pem::text(&bytes).is_some() {
         of_pem(path, &bytes, passwords)?
@@ -184,12 +187,13 @@ pub fn keys(path: &Path, passwords: &mut Passwords<'_>) -> Result<Vec<Item>, Pro
     }
 }
 
-/// Whether a file is DER. A text may begin with the same byte, the digit 0, but has no byte as low as the tag of an OID.
+/// Checks whether a file looks like DER. Text can also start with 0x30 (the digit 0), but contains no byte as low as
+/// the OID tag.
 fn is_der(bytes: &[u8]) -> bool {
     match bytes {
         [SEQUENCE] | [SEQUENCE, 0x80..=0x84, ..] => true,
         [SEQUENCE, rest @ ..] => rest.iter().any(|byte| *byte <= OID),
-        // The name of a curve, as `openssl ecparam` writes it.
+        // A bare curve OID, as written by `openssl ecparam`.
         [OID, length @ ..=10, name @ ..] => name.len() == usize::from(*length),
         _ => false,
     }
@@ -202,7 +206,8 @@ fn unnamed(kind: Kind) -> Vec<Item> {
 fn of_pem(path: &Path, bytes: &[u8], passwords: &mut Passwords<'_>) -> Result<Vec<Item>, Problem> {
     let blocks = pem::blocks(bytes).ok_or_else(|| other_forms::blocks(path, bytes))?;
     let mut items = Vec::new();
-    // `openssl ecparam -genkey` writes the curve's name before the key, which has it as well.
+    // `openssl ecparam -genkey` writes an EC PARAMETERS block before the key. Skip it, because the key also names its
+    // curve.
     for block in blocks.iter().filter(|block| block.tag() != other_forms::EC_PARAMETERS || blocks.len() == 1)
     {
         let der = match block.headers().get("DEK-Info") {
@@ -218,14 +223,14 @@ fn of_pem(path: &Path, bytes: &[u8], passwords: &mut Passwords<'_>) -> Result<Ve
 
 fn of_block(path: &Path, tag: &str, der: &[u8], passwords: &mut Passwords<'_>) -> Result<Vec<Item>, Problem> {
     let items = match tag {
-        // Programs mix these labels up, so the content decides.
+        // Some programs use the wrong one of these labels, so detect the format from the content.
         "PRIVATE KEY" | "RSA PRIVATE KEY" | "EC PRIVATE KEY" => any_private(der).map(unnamed),
         "PUBLIC KEY" | "RSA PUBLIC KEY" => public(der).or_else(|| pkcs1_public(der)).map(unnamed),
         "ENCRYPTED PRIVATE KEY" => Some(unnamed(encrypted(path, der, passwords)?)),
         "OPENSSH PRIVATE KEY" => Some(unnamed(ssh::private(path, der, passwords)?)),
         // Some CAs deliver PKCS#7 under this label (RFC 7468 §8).
         "CERTIFICATE" | "X509 CERTIFICATE" => certificate(der).map(unnamed).or_else(|| pkcs7(der)),
-        // OpenSSL adds what it trusts the certificate for; only the certificate is read.
+        // OpenSSL appends trust settings to the certificate. They are ignored.
         "TRUSTED CERTIFICATE" => Reader::new(der).take_whole(SEQUENCE).and_then(certificate).map(unnamed),
         "PKCS7" | "CMS" | "PKCS #7 SIGNED DATA" => pkcs7(der),
         "PKCS12" => return of_pkcs12(path, der, passwords),
@@ -234,13 +239,13 @@ fn of_block(path: &Path, tag: &str, der: &[u8], passwords: &mut Passwords<'_>) -
     items.ok_or_else(|| diagnosis::explain(path, der, Some(tag)))
 }
 
-/// A private key in PKCS#8, PKCS#1 or SEC 1.
+/// Parses a private key in PKCS#8, PKCS#1 or SEC 1 format.
 fn any_private(der: &[u8]) -> Option<Kind> {
     private(der)
         .or_else(|| pkcs8::decode_pkcs1(der).or_else(|_| pkcs8::decode_sec1(der)).ok().map(Kind::Private))
 }
 
-/// A SubjectPublicKeyInfo of a supported algorithm.
+/// Parses a SubjectPublicKeyInfo of a supported algorithm.
 fn public(der: &[u8]) -> Option<Kind> {
     (pkcs8::decode_public(der).is_some() || pss_public(der).is_some()).then(|| Kind::Public(der.to_vec()))
 }
@@ -249,7 +254,7 @@ fn certificate(der: &[u8]) -> Option<Kind> {
     matches!(x509_parser::parse_x509_certificate(der), Ok(([], _))).then(|| Kind::Certificate(der.to_vec()))
 }
 
-/// A PrivateKeyInfo. It may limit an RSA key to PSS signatures (RFC 4055 §1.2).
+/// Parses a PrivateKeyInfo, which may restrict an RSA key to PSS signatures (RFC 4055 §1.2).
 pub fn private(der: &[u8]) -> Option<Kind> {
     let of_pss = || {
         let mut info = Reader::new(der).sequence()?;
@@ -265,8 +270,9 @@ fn pkcs1_public(der: &[u8]) -> Option<Kind> {
     pkcs8::decode_pkcs1_public(der).map(|key| Kind::Public(pkcs8::rsa_public_info(&key)))
 }
 
-/// An RSAPublicKey without a label. Diffie-Hellman parameters and ECDSA signatures are two numbers as well, so the
-/// second must look like an exponent: neither one of OpenSSL's generators (2, 3, 5) nor a long number.
+/// Parses an RSAPublicKey that has no PEM label. Diffie-Hellman parameters and ECDSA signatures are also pairs of
+/// integers, so the second integer must look like an exponent: neither one of OpenSSL's generators (2, 3, 5) nor a
+/// large number.
 fn unlabelled_pkcs1_public(der: &[u8]) -> Option<Kind> {
     const MAX_EXPONENT_LENGTH: usize = 8;
     let exponent = pkcs8::decode_pkcs1_public(der)?.public_exponent;
@@ -274,7 +280,7 @@ fn unlabelled_pkcs1_public(der: &[u8]) -> Option<Kind> {
     pkcs1_public(der).filter(|_| is_exponent)
 }
 
-/// The certificates of PKCS#7 signed data (RFC 5652 §5.1), in BER or DER. `None` if it has none.
+/// Extracts the certificates from PKCS#7 signed data (RFC 5652 §5.1) in BER or DER. Returns `None` if it has none.
 fn pkcs7(bytes: &[u8]) -> Option<Vec<Item>> {
     const CERTIFICATES: u8 = 0xa0;
     let [kind, content] = ber::split(bytes).ok()?.0.children()?[..] else { return None };
@@ -293,7 +299,7 @@ fn pkcs7(bytes: &[u8]) -> Option<Vec<Item>> {
         .collect()
 }
 
-/// Certificates in DER, one after the other.
+/// Parses concatenated DER certificates.
 fn certificate_chain(bytes: &[u8]) -> Option<Vec<Item>> {
     ber::series(bytes)?
         .iter()
@@ -331,7 +337,7 @@ fn not_pkcs12(path: &Path) -> Problem {
     damaged(path, "this is no PKCS#12 file").next("`strongroom key import FILE` finds out what a file is.")
 }
 
-/// Reads JSON Web Keys, the keys of SSH programs, and base64 of DER without the first and last line of PEM.
+/// Parses JSON Web Keys, SSH keys, and base64-encoded DER without PEM's BEGIN and END lines.
 fn of_text(path: &Path, bytes: &[u8], passwords: &mut Passwords<'_>) -> Result<Vec<Item>, Problem> {
     if bytes.starts_with(b"openssh-key-v1\0") {
         return ssh::private(path, bytes, passwords).map(unnamed);
@@ -353,7 +359,7 @@ fn of_text(path: &Path, bytes: &[u8], passwords: &mut Passwords<'_>) -> Result<V
     let packed = Secret::from(text.split_whitespace().collect::<String>().into_bytes());
     match STANDARD.decode(&packed[..]).map(Secret::from) {
         Ok(der) if der.first() == Some(&SEQUENCE) => of_der(path, &der, passwords),
-        // Every SEQUENCE of more than 127 bytes begins so.
+        // In base64, a SEQUENCE of more than 127 bytes starts with `MI`.
         Err(_) if packed.starts_with(b"MI") && packed.len() % 4 != 0 && is_text(bytes) => {
             Err(diagnosis::truncated(path, "its base64 is incomplete"))
         }
@@ -361,7 +367,7 @@ fn of_text(path: &Path, bytes: &[u8], passwords: &mut Passwords<'_>) -> Result<V
     }
 }
 
-/// The AlgorithmIdentifier and the ciphertext of an EncryptedPrivateKeyInfo (RFC 5958 §3).
+/// Splits an EncryptedPrivateKeyInfo (RFC 5958 §3) into its AlgorithmIdentifier and its ciphertext.
 pub fn encrypted_parts(der: &[u8]) -> Option<(&[u8], &[u8])> {
     let mut outer = Reader::new(der);
     let mut info = outer.sequence()?;
@@ -389,7 +395,7 @@ fn encrypted(path: &Path, der: &[u8], passwords: &mut Passwords<'_>) -> Result<K
     })
 }
 
-/// The keys and certificates in a PKCS#12 file.
+/// Reads the keys and certificates in a PKCS#12 file. Rejects any other format.
 pub fn container(path: &Path, passwords: &mut Passwords<'_>) -> Result<Vec<Item>, Problem> {
     let bytes = file(path)?;
     if is_der(&bytes) { of_pkcs12(path, &bytes, passwords) } else { Err(not_pkcs12(path)) }

@@ -1,5 +1,6 @@
-//! Checks whether a key is sound: its parts belong together, its point is on its curve. Whether a weak RSA key
-//! may be imported is for the token to decide (`weak_rsa_keys`). Also derives the key identifier, the search term and a name from the public half.
+//! Key validation: checks that a key's components are consistent, and that an EC point is on its curve. The token, not
+//! this module, decides whether a weak RSA key may be imported (`weak_rsa_keys`). Also derives a key identifier, a
+//! search attribute and a description from the public key.
 
 use crate::names::{curve_name, ml_dsa_name, ml_kem_name, slh_dsa_name};
 use crate::read::PSS_OID;
@@ -11,14 +12,14 @@ use strongroom_crypto::{Edwards, Hash, Montgomery, RsaPublic, ec, edwards, ml_ds
 use strongroom_model::mechanism::{self, Material, import};
 use strongroom_model::object::{Assignment, Value};
 
-/// A public key that was checked.
+/// A public key that has passed validation.
 pub struct Half {
     pub key_type: u64,
     pub parts: Vec<Assignment>,
-    /// The attribute by which both halves are found in the token.
+    /// The attribute to search for to find both the public and the private key in the token.
     pub term: Assignment,
     pub info: Vec<u8>,
-    /// SHA-1 of the key's own bytes (RFC 5280 §4.2.1.2).
+    /// The key identifier: the SHA-1 hash of the subjectPublicKey bits (RFC 5280 §4.2.1.2).
     pub id: Vec<u8>,
     pub said: String,
 }
@@ -27,7 +28,7 @@ fn unsound(what: impl Into<String>) -> Problem {
     Problem::new(what).next("only sound keys are imported; ask the one who made it.")
 }
 
-/// Why the token cannot use an RSA key, whatever its configuration; `None` if it can.
+/// Returns the reason why no token can use this RSA key, regardless of configuration, or `None` if it is usable.
 fn invalid(bits: u64, exponent: &[u8]) -> Option<String> {
     match exponent.last() {
         _ if !(1024..=8192).contains(&bits) => {
@@ -42,14 +43,14 @@ fn bits(number: &[u8]) -> u64 {
     number.len() as u64 * 8 - number.first().map_or(0, |first| u64::from(first.leading_zeros()))
 }
 
-/// The key in a SubjectPublicKeyInfo for RSA-PSS (RFC 4055 §1.2), with or without parameters.
+/// Parses the key in an RSA-PSS SubjectPublicKeyInfo (RFC 4055 §1.2), with or without parameters.
 pub fn pss_public(info: &[u8]) -> Option<RsaPublic> {
     let mut whole = Reader::new(info);
     let algorithm = whole.sequence()?.sequence()?.take_whole(OID)?;
     pkcs8::decode_pkcs1_public(pkcs8::public_bits(info)?).filter(|_| algorithm == PSS_OID && whole.is_empty())
 }
 
-/// As [`public_key`], for a key that is to be certified: its RSA exponent must not be weak (FIPS 186-5 §A.1.1).
+/// Like [`public_key`], but for a key that is to be certified: also rejects a weak RSA exponent (FIPS 186-5 §A.1.1).
 pub fn half(info: &[u8]) -> Result<Half, Problem> {
     let half = public_key(info)?;
     match pkcs8::decode_public(&half.info) {
@@ -60,7 +61,7 @@ pub fn half(info: &[u8]) -> Result<Half, Problem> {
     }
 }
 
-/// Reads and checks the public key in a SubjectPublicKeyInfo.
+/// Parses and validates the public key in a SubjectPublicKeyInfo.
 pub fn public_key(info: &[u8]) -> Result<Half, Problem> {
     let unknown = || unsound("Its public key is invalid, or its algorithm or curve is not supported.");
     let key = pkcs8::decode_public(info).or_else(|| pss_public(info).map(PublicKey::Rsa));
@@ -149,7 +150,7 @@ fn key_type(key: &PrivateKey) -> u64 {
     }
 }
 
-/// The attributes of a private key, after its parts were checked against each other.
+/// Checks that a private key's components are consistent, and returns its PKCS#11 attributes.
 pub fn material(key: &PrivateKey) -> Result<Material, Problem> {
     if let PrivateKey::Rsa(parts) = key
         && let Some(reason) = invalid(bits(&parts.public.modulus), &parts.public.public_exponent)
@@ -161,7 +162,7 @@ pub fn material(key: &PrivateKey) -> Result<Material, Problem> {
     })
 }
 
-/// The SubjectPublicKeyInfo among a private key's attributes.
+/// Returns CKA_PUBLIC_KEY_INFO from a private key's attributes, or an empty vector if it is absent.
 pub fn public_info(material: &Material) -> Vec<u8> {
     let info = material.iter().find(|(kind, _)| *kind == CKA_PUBLIC_KEY_INFO);
     info.and_then(|(_, value)| value.bytes()).unwrap_or_default().to_vec()

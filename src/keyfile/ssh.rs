@@ -1,4 +1,4 @@
-//! Keys of OpenSSH and PuTTY, read by the crate ssh-key.
+//! Parses OpenSSH and PuTTY keys, using the `ssh-key` crate.
 
 use crate::diagnosis::{truncated, unsupported_key};
 use crate::read::{Kind, Passwords, damaged, wrong_password};
@@ -12,7 +12,7 @@ use strongroom_base::problem::Problem;
 use strongroom_crypto::pkcs8::{self, PrivateKey};
 use strongroom_crypto::{Curve, Edwards, RsaPublic, Secret, rsa};
 
-/// The key in a block `BEGIN OPENSSH PRIVATE KEY`.
+/// Parses the contents of an `OPENSSH PRIVATE KEY` block, and decrypts the key if necessary.
 pub fn private(path: &Path, bytes: &[u8], passwords: &mut Passwords<'_>) -> Result<Kind, Problem> {
     let key = ssh_key::PrivateKey::from_bytes(bytes).map_err(|_| unreadable_private(path, bytes))?;
     let key = match key.is_encrypted() {
@@ -22,7 +22,7 @@ pub fn private(path: &Path, bytes: &[u8], passwords: &mut Passwords<'_>) -> Resu
     pair(path, key.key_data())
 }
 
-/// Takes a string with its length from the beginning of `rest` (RFC 4251 §5). `None` if it is incomplete.
+/// Consumes a length-prefixed string from the start of `rest` (RFC 4251 §5). Returns `None` if it is incomplete.
 fn take_string<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     let (length, after) = rest.split_first_chunk()?;
     let (string, after) = after.split_at_checked(u32::from_be_bytes(*length) as usize)?;
@@ -76,9 +76,9 @@ fn is_supported(algorithm: &str) -> bool {
     matches!(algorithm, "ssh-rsa" | "ssh-ed25519") || matches!(curve, Some("256" | "384" | "521"))
 }
 
-/// The key in a file of PuTTY (`.ppk`).
+/// Parses a PuTTY private key file (`.ppk`).
 pub fn putty(path: &Path, text: &str, passwords: &mut Passwords<'_>) -> Result<Kind, Problem> {
-    // The last line has a MAC in hex: SHA-256 in version 3, and SHA-1 before.
+    // The last line holds a MAC in hex: SHA-256 in version 3, and SHA-1 in earlier versions.
     let mac_length = if text.starts_with("PuTTY-User-Key-File-3") { 64 } else { 40 };
     let mac = ["Private-MAC:", "Private-Hash:"].into_iter().find_map(|header| text.split_once(header));
     if mac.is_none_or(|(_, mac)| mac.trim().len() < mac_length) {
@@ -149,7 +149,8 @@ fn pair(path: &Path, pair: &KeypairData) -> Result<Kind, Problem> {
     Ok(Kind::Private(key))
 }
 
-/// The public keys in a `.pub` file, in `authorized_keys`, or in the form of RFC 4716; `None` if there are none.
+/// Parses the public keys in a `.pub` file, an `authorized_keys` file or an RFC 4716 file. Returns `None` if there are
+/// none.
 pub fn public(path: &Path, text: &str) -> Option<Result<Vec<Kind>, Problem>> {
     let lines: Vec<_> = text.lines().map(str::trim).collect();
     if lines.first()?.starts_with("---- BEGIN SSH2 PUBLIC KEY") {
@@ -171,14 +172,16 @@ pub fn public(path: &Path, text: &str) -> Option<Result<Vec<Kind>, Problem>> {
     Some(keys.filter(|keys| !keys.is_empty())?.into_iter().map(read).collect())
 }
 
-/// The key in a line of `authorized_keys`, which may have options in front (sshd(8)). Every key begins with `AAAA`.
+/// Strips the leading options from a line of `authorized_keys` (sshd(8)). Relies on the base64 of every key starting
+/// with `AAAA`.
 fn without_options(line: &str) -> Option<&str> {
     let is_key = |key: &str| ["ssh-", "ecdsa-", "sk-"].iter().any(|start| key.starts_with(start));
     let kind = line.find(" AAAA").and_then(|end| line[..end].rfind([' ', '\t'])).map_or(0, |space| space + 1);
     [line, &line[kind..]].into_iter().find(|key| is_key(key))
 }
 
-/// Reads the base64 after the headers. A header that ends with a backslash continues on the next line.
+/// Parses an RFC 4716 public key: the base64 after the headers. A header that ends with a backslash continues on the
+/// next line.
 fn rfc_4716(lines: &[&str]) -> Option<ssh_key::PublicKey> {
     let (mut text, mut goes_on) = (String::new(), false);
     for line in lines.iter().skip(1).take_while(|line| !line.starts_with("----")) {

@@ -1,4 +1,4 @@
-//! Builds X.509 certificates (RFC 5280) whose signature is made elsewhere.
+//! Builds X.509 certificates (RFC 5280). The caller supplies the signature.
 
 use der::asn1::{Any, BitString};
 use der::{Decode, Encode, Sequence};
@@ -26,7 +26,7 @@ struct Statement {
     extensions: Extensions,
 }
 
-/// A signed document. Certificates and requests have the same form.
+/// The signed outer structure that certificates and certificate requests have in common.
 #[derive(Sequence)]
 pub struct Signed {
     pub what: Any,
@@ -34,7 +34,7 @@ pub struct Signed {
     pub signature: BitString,
 }
 
-/// A new certificate, without what its signer adds.
+/// The fields of a new certificate, except for the serial number and the signature.
 pub struct Content {
     pub issuer: Name,
     pub subject: Name,
@@ -44,7 +44,7 @@ pub struct Content {
 }
 
 impl Content {
-    /// The DER that is signed, with a random serial number.
+    /// Encodes the TBSCertificate as DER, with a random serial number.
     pub fn statement(self, signature: AlgorithmIdentifierOwned) -> Result<Vec<u8>, Error> {
         let mut serial = [0; 16];
         random::fill(&mut serial)?;

@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 use strongroom_base::error::Error;
 use strongroom_base::format::writable;
 
-/// The day in UTC that is this many days from now, in the form of CK_DATE.
+/// Returns the UTC date `days` days from now, in CK_DATE format.
 pub fn day(days: u32) -> [u8; 8] {
     let at = SystemTime::now() + Duration::from_secs(u64::from(days) * 86_400);
     let text = humantime::format_rfc3339_seconds(writable(at)).to_string().replace('-', "");
@@ -16,16 +16,17 @@ pub fn day(days: u32) -> [u8; 8] {
     day
 }
 
-/// The attributes that decide a key's state.
+/// The attributes that determine a key's state.
 pub const STATE: [AttributeType; 4] =
     [CKA_STRONGROOM_SUSPENDED, CKA_STRONGROOM_RETIRED, CKA_START_DATE, CKA_END_DATE];
 
-/// The state of a key that nothing restricts today.
+/// The state of a key that is currently valid, and neither suspended nor retired.
 pub const IN_USE: &str = "in use";
 /// Shown in place of [`IN_USE`] for a pending version. Scripts read this value.
 pub const PENDING: &str = "waits";
 
-/// The state of a key today. If several apply, the most restrictive one is shown. `values` are those of [`STATE`].
+/// Returns a key's state on the date `today`. If several states apply, returns the most restrictive. `values` holds the
+/// values of [`STATE_ATTRIBUTES`], in the same order.
 pub fn state_of(values: &[Result<Value, Error>], today: [u8; 8]) -> &'static str {
     let is = |at: usize| values.get(at) == Some(&Ok(Value::Bool(true)));
     let date = |at: usize| match values.get(at) {

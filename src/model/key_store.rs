@@ -1,13 +1,13 @@
-//! The objects in which a token keeps its external key stores for AWS KMS.
+//! The data objects in which a token stores the configuration of its AWS KMS external key stores (XKS).
 
 use serde::{Deserialize, Serialize};
 
-/// CKA_APPLICATION of a store.
+/// The CKA_APPLICATION value of the data object that describes a key store.
 pub const STORE: &str = crate::token::KMS_STORE;
-/// CKA_APPLICATION of an entry in a store's list of keys.
+/// The CKA_APPLICATION value of an entry in a key store's list of keys.
 pub const KEY: &str = "AWS KMS key";
 
-/// What a store's data object says.
+/// The settings of a key store, as stored in its data object.
 #[derive(Clone, Debug, Deserialize, PartialEq, Eq, Serialize)]
 pub struct Settings {
     pub prefix: String,
@@ -19,7 +19,7 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// The path that KMS gets.
+    /// Returns the URI path at which AWS KMS reaches this key store.
     pub fn uri_path(&self) -> String {
         format!("/{}/kms/xks/v1", self.prefix)
     }

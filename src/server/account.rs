@@ -1,8 +1,9 @@
-//! The accounts of this machine, by name and number, from wherever it has them (`getent`).
+//! Looks up Unix accounts by name or UID. Uses `getent`, so it covers every account source that the system is
+//! configured with.
 
 use std::process::Command;
 
-/// The name and the number of an account, of which one is given.
+/// Looks up an account by name or UID, and returns both.
 fn entry(account: &str) -> Option<(String, u32)> {
     let found = Command::new("getent").args(["passwd", account]).output().ok()?;
     let line = String::from_utf8(found.stdout).ok()?;
@@ -14,7 +15,7 @@ pub fn number(account: &str) -> Option<u32> {
     account.parse().ok().or_else(|| Some(entry(account)?.1))
 }
 
-/// The number as text if the account has no name.
+/// Returns the account name for a UID, or the UID as text if it has no name.
 pub fn name(number: u32) -> String {
     let number = number.to_string();
     entry(&number).map_or(number, |(name, _)| name)

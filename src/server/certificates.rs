@@ -1,4 +1,5 @@
-//! The certificates of the service's TLS: this host's own, and those of the clients that it enrols. The host's identity signs both.
+//! Issues the service's TLS certificates: the host's own, and those of the clients that it enrols. Both are signed with
+//! the host's identity key.
 
 use der::Decode;
 use std::str::FromStr;
@@ -18,10 +19,10 @@ use x509_cert::name::Name;
 use x509_cert::spki::SubjectPublicKeyInfoOwned;
 use x509_cert::time::{Time, Validity};
 
-/// The subject of a host's certificate. Clients go by its key.
+/// The subject name of a host's certificate. Clients identify a host by its public key, not by this name.
 const HOST: &str = "Strongroom host";
 
-/// This host's identity. Its key stays in guarded memory.
+/// This host's identity key, which is kept in guarded memory.
 #[derive(Clone)]
 pub struct HostKey(Arc<PrivateKey>);
 
@@ -30,7 +31,7 @@ impl HostKey {
         Ok(HostKey(Arc::new(host::signing_key(&*token.store()?)?.ok_or(Error::TokenNotRecognized)?)))
     }
 
-    /// The key with a certificate of its own.
+    /// Pairs the key with a self-signed certificate, for use by rustls.
     pub fn certified(self) -> Result<CertifiedKey> {
         let certificate = self.certify(HOST, &self.0.public(), None)?;
         Ok(CertifiedKey::new(vec![certificate.into()], Arc::new(self)))
@@ -41,7 +42,7 @@ impl HostKey {
         self.0.sign(message, &mut signature).map(|()| signature.to_vec())
     }
 
-    /// `until`: seconds since 1970, or `None` for ever.
+    /// Issues a certificate for `key`. `until` is the expiry in seconds since the Unix epoch, or `None` for no expiry.
     fn certify(&self, name: &str, key: &PublicKey, until: Option<u64>) -> Result<Vec<u8>> {
         let unwritten = |error: der::Error| Error::GeneralError.because(error);
         let content = || {
@@ -57,7 +58,7 @@ impl HostKey {
             })
         };
         let content = content().map_err(unwritten)?;
-        // Ed25519 has one name for its keys and its signatures.
+        // Ed25519 uses the same algorithm identifier for keys and for signatures.
         let algorithm = content.key.algorithm.clone();
         let statement = content.statement(algorithm.clone())?;
         Signed::der(&statement, algorithm, &self.signature(&statement)?).map_err(unwritten)

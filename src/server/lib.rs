@@ -1,5 +1,5 @@
-//! Answers programs that have no token of their own: each connection is an application in PKCS#11's sense, with
-//! sessions, a login and session objects of its own.
+//! The service, which serves PKCS#11 calls to client programs that have no local token. Each connection is a separate
+//! application in the PKCS#11 sense, with its own sessions, login state and session objects.
 
 pub mod account;
 mod activation;

@@ -1,7 +1,7 @@
-//! Accepts the service's connections, and gives each a thread once it has authenticated.
+//! Accepts the service's connections, and gives each one a thread once it has authenticated.
 //!
-//! Until then a connection is a task of its listener, and has a place among the [`Newcomers`]. At the Unix socket the
-//! kernel vouches for the account, so there a connection only has to send its first byte.
+//! Until then, a connection is an async task of its listener and occupies an entry in [`Newcomers`]. On the Unix socket
+//! the kernel identifies the peer's account, so a connection only has to send its first byte.
 
 use crate::newcomers::{Newcomers, Source};
 use crate::{Server, usable_memory, usable_threads};
@@ -12,23 +12,23 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use strongroom_model::config::ServiceConfig;
 
-/// The stack of a client's thread. A mechanism that needs more gets one of its own.
+/// The stack size of a client's thread, in bytes. A mechanism that needs more runs on a separate stack.
 const STACK_SIZE: usize = 256 << 10;
-/// The most memory that a connection takes during its handshake, in bytes.
+/// The maximum memory that a connection uses during its handshake, in bytes.
 const HANDSHAKE_COST: usize = 48 << 10;
 /// How long a connection has to authenticate.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long to wait for a free descriptor.
+/// The delay before retrying `accept` after a transient error, such as running out of file descriptors.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// What all listeners of a service share.
+/// Admission control shared by all listeners of a service: limits pending connections and client threads.
 pub struct Admission {
     pub newcomers: Arc<Newcomers>,
     max_threads: usize,
     threads: AtomicUsize,
 }
 
-/// One thread of [`Admission::threads`], until this is dropped.
+/// Counts one thread in [`Admission::threads`], and decrements the count when dropped.
 struct ThreadCount(&'static AtomicUsize);
 
 impl Drop for ThreadCount {
@@ -38,11 +38,12 @@ impl Drop for ThreadCount {
 }
 
 impl Admission {
-    /// Lowers `connections` if the process may not have the memory for so many threads. Never freed, because threads
-    /// use it to the end.
+    /// Creates the admission state, and lowers `config.connections` if the memory limit does not allow that many
+    /// threads. The result is leaked, because threads use it until the process exits.
     pub fn new(config: &mut ServiceConfig) -> &'static Admission {
         let max_threads = usable_threads(STACK_SIZE);
-        // Root and the service's own account have as many connections again, and must not take every thread.
+        // Keep a quarter of the threads in reserve. Root and the service's own account have a separate connection
+        // allowance of the same size, and must not use up every thread.
         let connections = u32::try_from(max_threads - max_threads / 4).unwrap_or(u32::MAX);
         if connections < config.connections {
             log::warn!(
@@ -55,7 +56,7 @@ impl Admission {
         Box::leak(Box::new(Admission { newcomers, max_threads, threads: AtomicUsize::new(0) }))
     }
 
-    /// Answers a connection on a thread of its own, or closes it if there is no room for one.
+    /// Serves a connection on a new thread, or closes it if no thread is available.
     pub fn spawn(&'static self, answer: impl FnOnce() -> io::Result<()> + Send + 'static) {
         let (running, counted) = (self.threads.fetch_add(1, Ordering::Relaxed), ThreadCount(&self.threads));
         let answered = move || {
@@ -74,13 +75,13 @@ impl Admission {
     }
 }
 
-/// Runs a listener on this thread.
+/// Runs a listener to completion on a single-threaded Tokio runtime.
 pub fn run(listener: impl Future<Output = io::Result<()>>) -> io::Result<()> {
     let mut builder = tokio::runtime::Builder::new_current_thread();
     builder.enable_all().max_blocking_threads(1).thread_stack_size(STACK_SIZE).build()?.block_on(listener)
 }
 
-/// The next connection. Fails only if the listening socket is broken.
+/// Accepts the next connection, retrying after transient errors. Fails only if the listening socket is broken.
 pub async fn next<T>(accept: impl AsyncFn() -> io::Result<T>) -> io::Result<T> {
     loop {
         match accept().await {
@@ -91,7 +92,7 @@ pub async fn next<T>(accept: impl AsyncFn() -> io::Result<T>) -> io::Result<T> {
     }
 }
 
-/// Answers programs at a Unix socket for ever. Fails if the socket does.
+/// Serves clients on a Unix socket. Returns only if the socket fails.
 pub async fn at_socket(
     server: &'static Server,
     admission: &'static Admission,
@@ -108,7 +109,7 @@ pub async fn at_socket(
             let first = stream.async_io(tokio::io::Interest::READABLE, peek);
             let (length, _) = newcomer.within(HANDSHAKE_TIMEOUT, first).await?.ok()?;
             let stream = stream.into_std().ok()?;
-            // Many connections that are closed at once must not each cost a thread.
+            // Do not spawn a thread for a connection that was closed without sending anything.
             (length > 0).then(|| {
                 admission.spawn(move || stream.set_nonblocking(false).and_then(|()| server.converse(stream)));
             })
@@ -121,11 +122,12 @@ fn is_hang_up(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::BrokenPipe | ErrorKind::ConnectionReset)
 }
 
-/// Whether `accept` failed because the client is gone already, or because descriptors or memory are short for a moment.
+/// Checks whether an `accept` error is transient: the client has already disconnected, or file descriptors or memory
+/// are temporarily exhausted.
 fn is_transient(error: &io::Error) -> bool {
     use rustix::io::Errno;
     const SHORTAGES: [Errno; 4] = [Errno::MFILE, Errno::NFILE, Errno::NOBUFS, Errno::NOMEM];
-    // Linux reports what went wrong on a new connection's way here.
+    // On Linux, `accept` also reports network errors that are pending on the new connection.
     const OF_NETWORK: [Errno; 11] = [
         Errno::CONNABORTED,
         Errno::INTR,

@@ -1,4 +1,4 @@
-//! The service's numbers for a monitor, by the account and the program of its clients.
+//! The service's Prometheus metrics, labelled by each client's account and program.
 
 use crate::{Account, Group, Numbers, Server, account, metrics_endpoint as metrics};
 use parking_lot::Mutex;
@@ -9,14 +9,14 @@ use prometheus_client::registry::{Registry, Unit};
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
 
-/// The label of accounts and programs that are counted together.
+/// The label value for accounts and programs that are aggregated rather than counted individually.
 const OTHER: &str = "other";
 
 type Labels = [(&'static str, String); 2];
 
 pub struct Source {
     server: &'static Server,
-    /// The names of accounts that were looked up.
+    /// A cache of account names, by UID.
     names: Mutex<BTreeMap<u32, String>>,
 }
 

@@ -1,5 +1,5 @@
-//! Numbers for a monitor: OpenMetrics over HTTP. A thread of their own serves them, so that a monitor gets them even while
-//! all others wait for etcd or for the disk.
+//! The HTTP endpoint that serves metrics in OpenMetrics format. It runs on a dedicated thread, so that it responds even
+//! while all other threads are waiting for etcd or the disk.
 
 use crate::newcomers::Newcomers;
 use crate::supervision::bind_failure;
@@ -19,16 +19,16 @@ use std::time::Duration;
 use strongroom_base::problem::Problem;
 use strongroom_base::text::escape_with;
 
-/// The longest time for one connection, and the most connections at once.
+/// The maximum duration of one connection.
 const PATIENCE: Duration = Duration::from_secs(10);
 const AT_ONCE: usize = 64;
-/// The longest head of a request, in bytes.
+/// The maximum size of a request line and its headers, in bytes.
 const MAX_HEAD: usize = 16 << 10;
 const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// Where the numbers come from.
+/// A provider of metrics for the endpoint.
 pub trait Source: Send + Sync + 'static {
-    /// Adds the present numbers, or says why there are none.
+    /// Adds the current metrics to `registry`, or returns the reason why they are unavailable.
     fn register(&self, registry: &mut Registry) -> Result<(), String>;
 }
 
@@ -50,11 +50,11 @@ pub fn serve(address: SocketAddr, source: impl Source) -> Result<(), Problem> {
 
 async fn listen(listener: TcpListener, source: Arc<dyn Source>) {
     let Ok(listener) = tokio::net::TcpListener::from_std(listener) else { return };
-    // Nobody authenticates here, so each connection keeps its place to its end.
+    // This endpoint has no authentication, so each connection counts as pending until it closes.
     let room = Newcomers::new(AT_ONCE, 2 * MAX_HEAD);
     loop {
         let Ok((stream, from)) = listener.accept().await else {
-            // Usually no file descriptor is free; one may be soon.
+            // The usual cause is a lack of file descriptors, so wait and retry.
             tokio::time::sleep(Duration::from_secs(1)).await;
             continue;
         };
@@ -70,7 +70,7 @@ async fn listen(listener: TcpListener, source: Arc<dyn Source>) {
                 .keep_alive(false)
                 .max_buf_size(MAX_HEAD);
             let served = http.serve_connection(TokioIo::new(stream), service);
-            // A client that left or was too slow can ask again.
+            // Ignore errors: a client that disconnected or timed out can retry.
             place.within(PATIENCE, served).await;
         });
     }

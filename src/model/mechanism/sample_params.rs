@@ -1,4 +1,4 @@
-//! A valid parameter for every mechanism, for the tests of this crate and of the key rules.
+//! Valid sample parameters for every mechanism, used by the tests of this crate and of the key rules.
 
 use super::params::{Ike, Input, Kdf, KdfField, Prf, TlsKeys, TlsSecret};
 use super::{Mechanism, Params, Shape};
@@ -6,15 +6,15 @@ use cryptoki_sys::CKM_AES_GMAC;
 use strongroom_crypto::derive::Agreement;
 use strongroom_crypto::{Hash, Secret};
 
-/// A parameter of the row's shape for `length` bytes of data.
+/// Returns valid parameters for the mechanism `row`, for an input of `length` bytes.
 pub fn params_for(row: &Mechanism, length: usize) -> Params {
     match row.params {
-        // GMAC signs the additional data, so the parameter has none.
+        // GMAC passes its input as the additional authenticated data, so the parameter must not contain any.
         Shape::Gcm if row.id == CKM_AES_GMAC => gcm(&[3; 12], b"", 120),
         Shape::Gcm if row.name == "CKM_CLOUDHSM_AES_GCM" => gcm(&[], b"seen", 120),
         Shape::None | Shape::OptionalIv(_) | Shape::Eddsa => Params::None,
         Shape::Iv(length) => Params::Iv((1..=u8::MAX).cycle().take(length).collect()),
-        // The parameter is t, in bits, and the result is that long.
+        // For SHA-512/t, the parameter is the output length t, in bits.
         Shape::MacLength if row.name.starts_with("CKM_SHA512_T") => Params::MacLength(200),
         Shape::MacLength => Params::MacLength(7),
         Shape::CbcData => Params::CbcData { iv: [7; 16], data: vec![3; 48] },

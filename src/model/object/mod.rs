@@ -1,7 +1,8 @@
-//! Objects as pure data: attributes, templates, attribute rules and search terms. No I/O, no keys in use, and no
-//! permissions beyond those that the standard ties to an attribute.
+//! PKCS#11 objects as pure data: attributes, templates, attribute rules and search terms. This module does no I/O and
+//! no key operations, and checks only the permissions that the standard ties to an attribute.
 //!
-//! To add an attribute: a row in `attribute.rs` (its shape) and in `rules/rows.rs` (which classes have it).
+//! To add an attribute, add a row to `attribute.rs` (its value type) and to `rules/rows.rs` (the object classes that
+//! have it).
 
 pub mod attribute;
 pub mod certificate;
@@ -22,38 +23,40 @@ use rules::Rule;
 
 use cryptoki_sys::{CKA_CLASS, CKA_EXTRACTABLE, CKA_KEY_TYPE, CKA_PRIVATE, CKA_SENSITIVE, CKA_TOKEN};
 
-/// Attributes as a caller gave them, in the caller's order.
+/// A list of attributes supplied by a caller, in the caller's order.
 pub type Template = Vec<(AttributeType, Value)>;
 
-/// A complete object: every attribute its class and key type call for.
+/// A complete object, with every attribute that its class and key type require.
 ///
-/// Most attributes are CK_BBOOL, so these are bits: a program may make and destroy a session key for each message.
+/// Most attributes are CK_BBOOL, and these are stored as bit masks for speed: an application may create and destroy a
+/// session key for each message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Object {
-    /// The CK_BBOOL attributes that the object has, by [`attribute::bit`].
+    /// A bit mask of the CK_BBOOL attributes that are present. [`attribute::bit`] assigns the bits.
     flags: u32,
-    /// The CK_BBOOL attributes that are true, by the same bits.
+    /// A bit mask of the CK_BBOOL attributes that are true.
     set: u32,
     /// All other attributes, sorted by type.
     others: Vec<(AttributeType, Value)>,
-    /// The id of an object that is only in memory: see `unique_id.rs`.
+    /// The unique ID of an object that exists only in memory. See `unique_id.rs`.
     id_in_memory: Option<[u8; 16]>,
 }
 
 impl Object {
-    /// An object without attributes, and room for some that are not CK_BBOOL.
+    /// Creates an empty object with capacity for `others` non-boolean attributes.
     fn with_room(others: usize) -> Self {
         Object { flags: 0, set: 0, others: Vec::with_capacity(others), id_in_memory: None }
     }
 
-    /// A later duplicate replaces an earlier one. Checks no rules (`template` does).
+    /// Creates an object from a list of attributes. If a type occurs twice, the last value wins. Attribute rules are
+    /// not checked here, but in `template`.
     pub fn new(attributes: Vec<(AttributeType, Value)>) -> Self {
         let mut object = Object::with_room(attributes.len());
         attributes.into_iter().for_each(|(kind, value)| object.set(kind, value));
         object
     }
 
-    /// A copy with room for more attributes, in the memory of a list that nobody needs any more.
+    /// Clones the object, reusing the allocation of `others` and reserving capacity for more attributes.
     fn copied_to(&self, mut others: Template) -> Self {
         others.clear();
         others.reserve(self.others.len() + 3);
@@ -61,7 +64,8 @@ impl Object {
         Object { others, ..*self }
     }
 
-    /// Where an attribute is, or else belongs. The list is short: from its start, it takes fewer steps than by halves.
+    /// Returns `Ok` with the index of an attribute, or `Err` with the index at which to insert it. The list is short,
+    /// so a linear search is faster than a binary one.
     #[inline]
     fn place(&self, kind: AttributeType) -> std::result::Result<usize, usize> {
         let place = self.others.iter().position(|(other, _)| *other >= kind).unwrap_or(self.others.len());
@@ -98,12 +102,13 @@ impl Object {
         if flag { self.set |= bit } else { self.set &= !bit }
     }
 
-    /// Tells if the object has the attribute that a rule is about.
+    /// Checks whether the object has the attribute that `rule` applies to.
     fn has(&self, rule: &Rule) -> bool {
         if rule.bit != 0 { self.flags & rule.bit != 0 } else { self.place(rule.kind).is_ok() }
     }
 
-    /// Adds CK_BBOOL attributes that the object does not have yet: all of these, and those of them that are true.
+    /// Adds the CK_BBOOL attributes in the mask `all` that the object does not have yet. `set` is the mask of those
+    /// that are true.
     fn add_flags(&mut self, (all, set): (u32, u32)) {
         self.set |= set & !self.flags;
         self.flags |= all;
@@ -120,13 +125,13 @@ impl Object {
         self.place(kind).ok().map(|place| self.others.remove(place).1)
     }
 
-    /// A CK_BBOOL attribute; absent is false.
+    /// Returns the value of a CK_BBOOL attribute, or false if it is absent.
     #[inline]
     pub fn flag(&self, kind: AttributeType) -> bool {
         self.set & attribute::bit(kind) != 0
     }
 
-    /// The CK_BBOOL attributes that are true, by [`attribute::bit`].
+    /// Returns a bit mask of the CK_BBOOL attributes that are true. [`attribute::bit`] assigns the bits.
     pub fn true_flags(&self) -> u32 {
         self.set
     }
@@ -143,22 +148,22 @@ impl Object {
         self.get(kind).and_then(Value::bytes).unwrap_or_default()
     }
 
-    /// CKA_CLASS. Every object has one; without it, `u64::MAX`, which is no class.
+    /// Returns CKA_CLASS. Every valid object has one; if it is missing, returns `u64::MAX`, which matches no class.
     pub fn class(&self) -> u64 {
         self.number(CKA_CLASS).unwrap_or(u64::MAX)
     }
 
-    /// CKA_KEY_TYPE; `None` for what is not a key.
+    /// Returns CKA_KEY_TYPE, or `None` if the object is not a key.
     pub fn key_type(&self) -> Option<u64> {
         self.number(CKA_KEY_TYPE)
     }
 
-    /// CKA_TOKEN.
+    /// Whether this is a token object (CKA_TOKEN) rather than a session object.
     pub fn is_token(&self) -> bool {
         self.flag(CKA_TOKEN)
     }
 
-    /// CKA_PRIVATE.
+    /// Whether this is a private object (CKA_PRIVATE).
     pub fn is_private(&self) -> bool {
         self.flag(CKA_PRIVATE)
     }
@@ -181,7 +186,7 @@ impl Object {
 /// An attribute with its value.
 pub type Assignment = (AttributeType, Value);
 
-/// An attribute whose value is a text.
+/// Builds an attribute with a UTF-8 string value.
 pub fn text(kind: AttributeType, text: &str) -> (AttributeType, Value) {
     (kind, Value::Bytes(text.as_bytes().to_vec()))
 }
