@@ -1,7 +1,8 @@
 //! `strongroom kms`: lets AWS KMS use the token's keys, through an external key store (XKS) proxy, API version 1.
 //!
-//! A key store is a URI path prefix with its own credentials and keys. All of it is stored in the token ([`store`]), so
-//! every host of a cluster serves the same key stores. [`serve`] handles the requests from KMS.
+//! A key store is a URI path prefix with its own credentials and keys. All of it is stored in the token (see
+//! `strongroom_xks::store`), so every host of a cluster serves the same key stores. [`serve`] handles the requests from
+//! KMS.
 
 mod password;
 mod serve;

@@ -21,7 +21,7 @@ const LIBRARY: Option<&[u8]> = None;
 /// Put the PKCS#11 library where programs find it, if `cargo install` made this command.
 #[derive(clap::Args)]
 pub struct InstallLibrary {
-    /// Install below this folder. Default: /usr/local for root, ~/.local for others.
+    /// Install below this directory. Default: /usr/local for root, ~/.local for others.
     #[arg(long, value_name = "FOLDER")]
     prefix: Option<PathBuf>,
 }

@@ -232,7 +232,7 @@ commands! {
     Interactive(interactive::Interactive) if unix,
     /// Print the completions for a shell.
     Completions(generate::Completions) if unix,
-    /// Print the manual page, or write all of them into a folder.
+    /// Print the manual page, or write all of them into a directory.
     Man(generate::Man) if unix,
     /// Put the PKCS#11 library where programs find it, after `cargo install`.
     InstallLibrary(library::InstallLibrary) if unix,

@@ -60,15 +60,15 @@ pub enum Command {
         #[arg(value_name = "MEMBER")]
         member: String,
     },
-    /// Begin a new epoch: new keys for all that the members send each other. Needs an officer.
+    /// Begin a new epoch: replace the keys that encrypt replicated data. Needs an officer.
     Rotate,
     /// List the members, and the hosts that ask to join. Needs no login.
     List,
-    /// How the members do: who has what, and who lags behind. Needs no login.
+    /// Show each member's replication state and lag. Needs no login.
     ///
-    /// REVISION: up to which revision of etcd the member has everything; LAG: how many it lacks, and how long ago it was in
-    /// step. DIGEST: whether its records are the same as here. OUTBOX: records that etcd does not have yet. EPOCH grows when a
-    /// host is removed. REFUSED: values in etcd that the member did not accept.
+    /// REVISION: up to which revision of etcd the member has everything; LAG: how many it lacks, and how long ago it
+    /// was in sync. DIGEST: whether its records are the same as here. OUTBOX: records that etcd does not have yet.
+    /// EPOCH grows when a host is removed. REFUSED: values in etcd that the member did not accept.
     Status(status::Status),
     /// Compare this host's records with etcd's, one by one, and its digest with each member's. Needs no login.
     Verify(records::Verify),

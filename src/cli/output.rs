@@ -1,6 +1,6 @@
-//! The results of commands, and how they are shown. People get a table or a sentence; programs get
+//! Command results and how they are printed. The default is a table or a sentence. With `--json` it is
 //! `{"error_code":0,"data":…}`, or `{"error_code":1,"data":"a sentence"}`. The exit code is 0 for success, 1 for a
-//! failure, and 2 for a wrong command line.
+//! failure, and 2 for a usage error.
 
 #[cfg(unix)]
 pub mod service_log;
@@ -28,7 +28,7 @@ use unicode_width::UnicodeWidthStr;
 
 pub type Outcome = Result<Answer, Failure>;
 
-/// A result: data for programs, and how people see it.
+/// The output of a successful command: JSON data, and its human-readable layout.
 pub struct Answer {
     data: Value,
     shape: Shape,
@@ -37,15 +37,15 @@ pub struct Answer {
 enum Shape {
     /// A line for each field.
     Record,
-    /// The rows below this field, headed by their own fields.
+    /// A table of the rows in this JSON field, with their field names as headings.
     Rows(String),
     Text(String),
     Bytes(Vec<u8>),
-    /// Shows nothing, with --json neither.
+    /// Prints nothing, even with --json.
     Silence,
 }
 
-/// Seconds since 1970 as RFC 3339, UTC.
+/// Formats a Unix timestamp in seconds as RFC 3339, UTC.
 pub fn moment(seconds: u64) -> String {
     let at = UNIX_EPOCH.checked_add(Duration::from_secs(seconds)).unwrap_or(UNIX_EPOCH);
     humantime::format_rfc3339_seconds(writable(at)).to_string()
@@ -57,30 +57,30 @@ fn data(value: impl Serialize) -> Value {
 }
 
 impl Answer {
-    /// One thing: its fields, one a line.
+    /// Shows a single value, with one field per line.
     pub fn record(value: impl Serialize) -> Answer {
         Answer { data: data(value), shape: Shape::Record }
     }
 
-    /// Several things of a kind: a table headed by their fields; for programs, an array called `name`.
+    /// Shows a list as a table headed by the field names. In JSON it is an array called `name`.
     pub fn rows<T: Serialize>(name: &str, rows: Vec<T>) -> Answer {
         // `json!` would copy them.
         let named = serde_json::Map::from_iter([(name.to_owned(), data(rows))]);
         Answer { data: Value::Object(named), shape: Shape::Rows(name.into()) }
     }
 
-    /// Several things of a kind, of which people see other rows than programs.
+    /// Like `rows`, but the table shows different rows from the JSON.
     pub fn rows_for_people<T: Serialize, P: Serialize>(name: &str, rows: Vec<T>, people: Vec<P>) -> Answer {
         let shown = Answer::rows(name, people).for_people();
         Answer { shape: Shape::Bytes(shown), ..Answer::rows(name, rows) }
     }
 
-    /// A sentence for people, data for programs.
+    /// Shows a message, or `value` with --json.
     pub fn done(sentence: impl Into<String>, value: impl Serialize) -> Answer {
         Answer { data: data(value), shape: Shape::Text(for_same_token(sentence.into())) }
     }
 
-    /// Adds a sentence for people.
+    /// Appends a line to the human-readable message.
     pub fn and(mut self, sentence: impl Into<String>) -> Answer {
         if let Shape::Text(text) = &mut self.shape {
             *text += &format!("\n{}", for_same_token(sentence.into()));
@@ -88,7 +88,7 @@ impl Answer {
         self
     }
 
-    /// Adds a field for programs.
+    /// Adds a field to the JSON output.
     pub fn with(mut self, field: &str, value: Value) -> Answer {
         if let Value::Object(fields) = &mut self.data {
             fields.insert(field.to_owned(), value);
@@ -102,7 +102,7 @@ impl Answer {
         Answer { data: Value::from(text.as_str()), shape: Shape::Text(text) }
     }
 
-    /// Bytes, written unchanged for people and their pipes; programs get `value`.
+    /// Writes raw bytes, or `value` with --json.
     pub fn bytes(bytes: Vec<u8>, value: impl Serialize) -> Answer {
         Answer { data: data(value), shape: Shape::Bytes(bytes) }
     }
@@ -112,7 +112,7 @@ impl Answer {
         Answer { data: Value::Null, shape: Shape::Silence }
     }
 
-    /// The answer in its form for people.
+    /// Renders the output in its human-readable form.
     pub fn for_people(&self) -> Vec<u8> {
         let text = match &self.shape {
             Shape::Record => record(&self.data),
@@ -132,7 +132,7 @@ fn cell(value: &Value) -> String {
     match value {
         Value::Null => String::new(),
         Value::Bool(yes) => (if *yes { "yes" } else { "no" }).into(),
-        // A label may hold any characters, also those that steer a terminal.
+        // A label may contain any character, including terminal control sequences.
         Value::String(text) => printable(text),
         Value::Array(items) => items.iter().map(cell).collect::<Vec<_>>().join(", "),
         other => other.to_string(),
@@ -143,11 +143,11 @@ fn heading(field: &str) -> String {
     field.replace('_', " ")
 }
 
-/// The widest column. A label may have thousands of characters, and would make each line as long.
+/// The maximum column width. A label may have thousands of characters, and would otherwise widen every line.
 const WIDEST: usize = 80;
 
-/// Columns as wide as their widest cell, two spaces apart. A cell wider than [`WIDEST`] moves only what follows in its own
-/// line. No cell has a line break ([`printable`]).
+/// Aligns cells in columns two spaces apart. A cell wider than [`MAX_COLUMN_WIDTH`] shifts only the rest of its own
+/// line. Cells contain no line breaks ([`printable`]).
 fn columns(rows: &[Vec<String>]) -> String {
     let mut widths = vec![0; rows.iter().map(Vec::len).max().unwrap_or_default()];
     for row in rows {
@@ -183,20 +183,20 @@ fn table(rows: &[Value]) -> String {
     columns(&head.chain(rows.iter().map(cells)).collect::<Vec<_>>())
 }
 
-/// What each command that an answer names must repeat: --config and --slot, if this one has them.
+/// The --config and --slot options of this invocation, which every suggested command must repeat.
 static SAME_TOKEN: Mutex<Vec<(&str, String)>> = Mutex::new(Vec::new());
 
-/// Commands for another slot, or another host.
+/// Suggested commands that do not get those options, because they are for another slot or host.
 const OTHERS: [&str; 2] = ["cluster join", "cluster clone"];
 
-/// From now on, commands in answers are for this configuration and slot.
+/// Sets the configuration and slot that suggested commands refer to from now on.
 pub fn name_token(config: Option<&Path>, slot: Option<u64>) {
     let config = config.map(|path| ("--config", quoted(path)));
     let slot = slot.map(|slot| ("--slot", slot.to_string()));
     *locked(&SAME_TOKEN) = [config, slot].into_iter().flatten().collect();
 }
 
-/// A text whose commands are for the same token: those in backticks, and those on lines of their own.
+/// Inserts --config and --slot into the commands that a text suggests, in backticks or on separate lines.
 fn for_same_token(text: String) -> String {
     let options = locked(&SAME_TOKEN);
     let begins = ["`strongroom", "\n  strongroom"];
@@ -215,12 +215,12 @@ fn for_same_token(text: String) -> String {
     })
 }
 
-/// Why a command did not work: what happened, and what to do next.
+/// The error of a failed command: what happened, and what to do next.
 pub struct Failure {
     problem: Problem,
-    /// An answer to show beside the failure.
+    /// Output to show along with the failure.
     shown: Option<Box<Answer>>,
-    /// People see that answer alone.
+    /// Whether that output replaces the error message, unless --json is set.
     is_said: bool,
 }
 
@@ -229,7 +229,7 @@ impl Failure {
         Problem::new(what).into()
     }
 
-    /// For a command line that makes no sense.
+    /// Creates a usage error, for an invalid command line.
     pub fn usage(what: impl Into<String>) -> Failure {
         Problem::usage(what).into()
     }
@@ -240,28 +240,28 @@ impl Failure {
         Failure::new("")
     }
 
-    /// Sets another exit code, such as monitors expect.
+    /// Overrides the exit code, for example for monitoring systems.
     pub fn code(self, code: u8) -> Failure {
         Failure { problem: Problem { exit_code: code, ..self.problem }, ..self }
     }
 
-    /// A reason, on a line of its own.
+    /// Adds a cause, which is printed on a separate line.
     pub fn because(self, reason: impl ToString) -> Failure {
         Failure { problem: self.problem.because(reason), ..self }
     }
 
-    /// What to do next: a sentence.
+    /// Sets the advice on what to do next.
     pub fn next(self, next: impl Into<String>) -> Failure {
         Failure { problem: self.problem.next(for_same_token(next.into())), ..self }
     }
 
-    /// Adds an answer that people see before the failure.
+    /// Adds output that is printed before the error message.
     pub fn showing(mut self, answer: Answer) -> Failure {
         self.shown = Some(Box::new(answer));
         self
     }
 
-    /// People see this answer, which says what the failure is, and nothing else.
+    /// Prints this output, which describes the failure, instead of the error message.
     pub fn shown_as(self, answer: Answer) -> Failure {
         Failure { is_said: true, ..self.showing(answer) }
     }
@@ -271,7 +271,7 @@ impl Failure {
         Failure { problem: self.problem.about(file), ..self }
     }
 
-    /// What is wrong, without a full stop, and what to do next.
+    /// Returns the message without its full stop, and the advice.
     pub fn words(&self) -> (String, String) {
         (
             self.problem.message.trim_end_matches('.').to_owned(),
@@ -279,8 +279,8 @@ impl Failure {
         )
     }
 
-    /// The failure in one line, for a command that goes on with other files. It takes what the library logged since
-    /// the last such call: those are the reasons for this failure.
+    /// Formats the failure as one line, for a command that continues with other files. Drains the messages that the
+    /// library logged since the last call, and includes them as causes.
     pub fn in_a_line(&self) -> String {
         self.problem.to_line(&reasons())
     }
@@ -293,7 +293,7 @@ impl Failure {
         if let Some(next) = &self.problem.advice {
             text += &format!("What to do: {next}\n");
         }
-        // Users' text in it must not steer the terminal.
+        // User-supplied text must not inject terminal control sequences.
         text.lines().map(|line| printable(line) + "\n").collect()
     }
 
@@ -363,7 +363,7 @@ pub fn show(outcome: &Outcome, json: bool) -> ExitCode {
     }
 }
 
-/// Shows clap's help, or its error about a command line. `line` is without the command's own name.
+/// Prints clap's help or usage error. `line` does not include the program name.
 pub fn show_usage(mut error: clap::Error, line: &[String], json: bool) -> ExitCode {
     meant::explain(&mut error, line);
     if !error.use_stderr() {
@@ -373,7 +373,7 @@ pub fn show_usage(mut error: clap::Error, line: &[String], json: bool) -> ExitCo
         let sentence = text.lines().next().unwrap_or_default().trim_start_matches("error: ");
         show_line(json!({ "error_code": 1, "data": sentence }));
     } else if line.iter().any(|word| word.contains(needs_escape)) {
-        // clap would repeat the argument as it is.
+        // clap would echo the argument without escaping it.
         tell(&error);
     } else {
         // There is nowhere to report that standard error failed.
@@ -395,11 +395,11 @@ pub fn print(bytes: &[u8]) -> bool {
 
 /// The first error of standard output that was not reported yet.
 static WRITE_ERROR: Mutex<Option<std::io::Error>> = Mutex::new(None);
-/// Set for good after such an error, so that the interactive mode also ends with a failure.
+/// Stays set after such an error, so that the interactive mode also exits with a failure.
 static OUTPUT_INCOMPLETE: AtomicBool = AtomicBool::new(false);
 
-/// Takes the result of a write to standard output, and returns whether it succeeded. An error makes the command fail at its
-/// end ([`show`]), except for a reader that left early (`| head`).
+/// Records the result of a write to standard output, and returns whether it succeeded. An error makes the command fail
+/// when it finishes ([`show`]), except for a broken pipe (`| head`).
 pub fn check_written(written: std::io::Result<()>) -> bool {
     let Err(error) = written else { return true };
     if error.kind() != ErrorKind::BrokenPipe {
@@ -431,20 +431,20 @@ pub fn has_colours() -> bool {
     std::io::stdout().is_terminal() && is_capable && !is_set("NO_COLOR")
 }
 
-/// Writes to standard error, for people. If nobody can read it, the command goes on.
+/// Writes a message to standard error, ignoring write errors.
 pub fn tell(text: impl Display) {
     let _ = std::io::stderr().write_all(printable_lines(&text.to_string()).as_bytes());
 }
 
-/// What the library logged while a command ran: the reasons of its failure.
+/// Messages logged while the command ran. They are shown as the causes of a failure, or as notices.
 static REASONS: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
-/// A remark for people on standard error, beside an answer that is complete without it.
+/// Queues a notice for standard error. The command's output must be complete without it.
 pub fn notice(text: String) {
     locked(&REASONS).push(text);
 }
 
-/// Takes what was logged since the last call. What was logged again and again is there once.
+/// Drains the messages logged since the last call, without consecutive duplicates.
 pub fn reasons() -> Vec<String> {
     let mut reasons = std::mem::take(&mut *locked(&REASONS));
     reasons.dedup();
@@ -458,7 +458,7 @@ impl log::Log for Reasons {
         true
     }
     fn log(&self, record: &log::Record<'_>) {
-        // The library rustyline logs, too.
+        // Ignore other crates, such as rustyline.
         if record.target().starts_with("strongroom") {
             #[cfg(unix)]
             if service_log::write(record) {
@@ -470,7 +470,7 @@ impl log::Log for Reasons {
     fn flush(&self) {}
 }
 
-/// From now on, the library's log lines are collected for the answers.
+/// Installs the logger that collects the library's messages for the command's output.
 pub fn collect_reasons() {
     let _ = log::set_logger(&Reasons);
     log::set_max_level(log::LevelFilter::Warn);

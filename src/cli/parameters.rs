@@ -1,4 +1,4 @@
-//! Builds a mechanism's parameters from options, in the form that the mechanism's row in the table asks for.
+//! Builds a mechanism's parameters from command-line options, in the form that the mechanism table specifies.
 
 use crate::crypto::Source;
 use crate::ignored;
@@ -69,13 +69,13 @@ pub fn hash_of(mechanism: &Mechanism) -> Option<Hash> {
     Hash::ALL.into_iter().filter(fits).max_by_key(|hash| format!("{hash:?}").len())
 }
 
-/// The most bytes that AES-GCM encrypts with one IV (SP 800-38D §5.2.1.1).
+/// The maximum number of bytes that AES-GCM encrypts with one IV (SP 800-38D §5.2.1.1).
 const MOST_BY_GCM: u64 = (1 << 36) - 32;
 
 /// The length of CCM's tag in bytes. PKCS#11 lets the caller choose it.
 const CCM_TAG: usize = 16;
 
-/// The length of the IV that stands before the ciphertext when --iv is not given.
+/// Returns the length of the IV that is prepended to the ciphertext when --iv is not given.
 fn iv_length(shape: Shape) -> usize {
     match shape {
         Shape::Iv(length) => length,
@@ -88,13 +88,13 @@ fn iv_length(shape: Shape) -> usize {
 /// A mechanism's parameters, with its IV.
 pub struct Started {
     pub params: Params,
-    /// A new IV to put before the ciphertext. If it is zeros, the token replaces it by one of its own.
+    /// A new IV to prepend to the ciphertext. If it is all zeros, the token generates the IV.
     pub fresh_iv: Vec<u8>,
 }
 
 impl Parameters {
-    /// Takes the IV from `data` if it stands before a ciphertext. With `token_ivs`, the token replaces an AES-GCM IV of
-    /// zeros by one of its own.
+    /// Builds the parameters. When decrypting without --iv, reads the IV from the start of `data`. With `token_ivs`,
+    /// the token replaces an all-zero AES-GCM IV with one that it generates.
     pub fn of(
         &self,
         mechanism: &Mechanism,

@@ -1,4 +1,4 @@
-//! Shows the progress of long work. Appears only if standard error is a terminal.
+//! A progress bar for long operations. It appears only if standard error is a terminal.
 
 use indicatif::{HumanDuration, ProgressBar, ProgressState, ProgressStyle};
 use std::borrow::Cow;
@@ -9,10 +9,10 @@ pub struct Progress {
     bar: ProgressBar,
 }
 
-/// How long it will take. The first second says nothing about that.
+/// Writes the estimated remaining time, except in the first second, when the estimate is unreliable.
 fn left(state: &ProgressState, out: &mut dyn Write) {
     if state.elapsed() > Duration::from_secs(1) {
-        // It cannot fail: this is a string.
+        // Writing to a string cannot fail.
         let _ = write!(out, ", {:#} left", HumanDuration(state.eta()));
     }
 }
@@ -28,7 +28,7 @@ impl Progress {
         Progress { bar }
     }
 
-    /// Shows that `done` of `all` are done.
+    /// Sets the progress to `done` out of `total`.
     pub fn at(&mut self, done: u64, all: u64) {
         self.bar.set_length(all);
         self.bar.set_position(done);

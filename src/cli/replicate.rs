@@ -1,5 +1,5 @@
-//! The way to a clone of the token whose file is on this host, too; and `strongroom user replicate`, which copies a user
-//! there. `key/replicate.rs` copies keys.
+//! Opens a clone of the token whose file is also on this host, and implements `strongroom user replicate`, which copies
+//! a user to it. `key/replicate.rs` copies keys.
 
 use crate::context::{Context, Person};
 use crate::identity::{ask, of_file, pin_of};
@@ -13,7 +13,7 @@ use strongroom_token::{Access, Login, Taken, Token};
 
 const VARIABLE: &str = "STRONGROOM_DESTINATION_PIN";
 
-/// The other token, and who acts there.
+/// The destination token, and the user who logs in to it.
 #[derive(clap::Args)]
 pub struct To {
     /// The number of its slot [default: 0, in another configuration].
@@ -22,7 +22,7 @@ pub struct To {
     /// The configuration that has its slot [default: the present one].
     #[arg(long, value_name = "CONFIG")]
     to_config: Option<PathBuf>,
-    /// Who acts there [default: the same name as here].
+    /// The user at the destination [default: the same name as at the source].
     #[arg(long, value_name = "NAME")]
     to_user: Option<String>,
     /// A file with the password there [default: STRONGROOM_DESTINATION_PIN, `name:password`; or it is asked for].
@@ -31,7 +31,7 @@ pub struct To {
 }
 
 impl To {
-    /// The other slot's token. Fails if it cannot be used.
+    /// Opens the destination token. Fails if it cannot be used.
     pub fn token(&self, context: &mut Context) -> Result<Token, Failure> {
         let number = self.to_slot.unwrap_or(0);
         let slots = match &self.to_config {
@@ -50,7 +50,7 @@ impl To {
         Ok(token)
     }
 
-    /// Logs in the user who acts on the other token.
+    /// Logs in to the destination token.
     pub fn log_in(&self, token: &Token, here: &Person) -> Result<Arc<Login>, Failure> {
         let (said, of_variable) = pin_of(VARIABLE).map_or((None, None), |(name, pin)| (name, Some(pin)));
         let name = self.to_user.clone().or(said).unwrap_or_else(|| here.login.name.clone());

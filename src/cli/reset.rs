@@ -1,4 +1,4 @@
-//! `strongroom reset`: several officers together reset a user's password, or let a new officer take part in resets
+//! `strongroom reset`: a quorum of officers approves a user's password reset, or admits a new officer to the quorum
 //! (reset policy `quorum`).
 
 use crate::Run;

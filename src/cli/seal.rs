@@ -1,4 +1,5 @@
-//! `strongroom seal`: the keys and passphrases that open the token's file.
+//! `strongroom seal`: manages the seals, which are the key files, credentials and passphrases that unlock the token
+//! file.
 
 use crate::Run;
 use crate::context::Context;
@@ -29,8 +30,8 @@ pub enum Command {
     },
     /// Replace what opens the token: a key file gets a new key. Needs an officer.
     ///
-    /// Programs that have the token open go on, and others can open it at every moment. Whoever had the old
-    /// key file and a copy of the token's file of its day knows the key inside, which stays the same.
+    /// Programs that have the token open keep working, and others can open it at any time. The file key stays the same,
+    /// so anyone with the old key file and a copy of the token file from that time still knows it.
     Rotate {
         /// A file with the new passphrase, for a token that a passphrase file opens; without it the passphrase
         /// stays and gets a fresh salt.
@@ -121,7 +122,8 @@ fn status(context: &mut Context) -> Outcome {
 }
 
 fn add(context: &mut Context, config: &SealConfig) -> Outcome {
-    // The token reads the file itself. This refuses an empty one, and warns of white space. A pipe can be read only once.
+    // The token reads the file itself. Read it here too, to reject an empty one and warn about white space. Skip pipes,
+    // which can be read only once.
     if let SealConfig::Passphrase(PassphraseSource::File(path)) = config
         && path.is_file()
     {

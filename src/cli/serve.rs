@@ -1,4 +1,4 @@
-//! `strongroom serve`: the service that keeps keys out of the programs that use them.
+//! `strongroom serve`: the service that isolates keys from the programs that use them.
 
 mod clients;
 mod host_key;
@@ -26,11 +26,11 @@ use strongroom_server::walls;
 use strongroom_token::cluster::sync::cluster_sync;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Answer programs over a socket, and on other machines, until SIGTERM.
+/// Serve programs over a socket, and on other machines, until SIGTERM.
 ///
-/// A program's configuration names the socket in a slot: service = "unix:SOCKET". Another machine is enrolled first. The program can use keys while it is
-/// connected and logged in, and never has them. Runs in the foreground, as a service manager wants it, and says
-/// when it is ready (sd_notify). systemd may open the socket.
+/// A program's configuration names the socket in a slot: service = "unix:SOCKET". Another machine must be enrolled
+/// first. A program can use keys while it is connected and logged in, but never holds them. The service runs in the
+/// foreground, and reports readiness (sd_notify). systemd may open the socket.
 #[derive(clap::Args)]
 #[command(args_conflicts_with_subcommands = true)]
 pub struct Serve {
@@ -53,19 +53,19 @@ pub struct Serve {
 
 #[derive(clap::Subcommand)]
 enum Subcommand {
-    /// Who is connected, and who is logged in there. For root, and the account that the service runs as. On a client: which
-    /// hosts answer, and how far away they are.
+    /// Show who is connected and logged in. For root, and the account that the service runs as. On a client: show which
+    /// hosts respond, and their latency.
     Status(status::Status),
     /// End the logins of a user in all programs, which have to give the PIN again. For root, and the account that the service
     /// runs as.
     Logout(status::Logout),
-    /// Print the line that makes another machine a client of the token. It is good for an hour, and once.
+    /// Print the line that enrols another machine as a client of the token. It is valid for an hour, and works once.
     Enroll(clients::Enroll),
     /// List the machines that are clients of the token, or invited to be.
     Clients,
     /// Print the line by which clients learn this host's key. With --renew, make a new key first.
     HostKey(host_key::HostKey),
-    /// Take a client away, at all hosts. Its connections end.
+    /// Revoke a client on all hosts. Its connections are closed.
     Revoke {
         /// The client's name.
         name: String,
@@ -94,11 +94,11 @@ impl Run for Serve {
             return Ok(Answer::text(unit.text(context, &config, &command)?));
         }
         undumpable::begin()?;
-        // Before other programs are started, which would get them, too.
+        // Take the sockets before starting other programs, which would inherit them.
         let mut sockets = socket::of_systemd().map_err(Failure::from).map_err(misconfigured)?;
         let config = self.config(context).map_err(misconfigured);
         let mut config = config.inspect_err(|_| socket::reject_clients(&sockets))?;
-        // An account may appear soon, so programs keep waiting for the next start.
+        // A missing account may appear soon, so leave clients waiting for the next start.
         let accounts = accounts(&config)?;
         let is_activated = !sockets.is_empty();
         if !is_activated {
@@ -159,7 +159,7 @@ impl Serve {
     }
 }
 
-/// The numbers of the accounts in the configuration.
+/// Resolves the accounts in the configuration to user ids.
 fn accounts(config: &Config) -> Result<Vec<u32>, Failure> {
     let named = config.service.clients.iter().map(|client| {
         let account = &client.account;
@@ -171,7 +171,7 @@ fn accounts(config: &Config) -> Result<Vec<u32>, Failure> {
     named.collect()
 }
 
-/// Opens the tokens, so that a fault is named at the start, and synchronises those in a cluster.
+/// Opens the tokens, so that errors are logged at startup, and starts replication for those in a cluster.
 fn prepare(server: &Server) {
     for token in server.tokens() {
         let place = token.path().display();
@@ -191,14 +191,14 @@ fn handshake_threads() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from).clamp(2, 4)
 }
 
-/// Each connection is a file, and shells allow 1,024.
+/// Raises the open file limit. Each connection needs a descriptor, and the default limit is 1,024.
 fn allow_many_files() {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let maximum = getrlimit(Resource::Nofile).maximum;
     let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
 }
 
-/// Takes the connections of one socket, until that fails.
+/// Accepts connections on one socket until an error occurs.
 type Listener = Box<dyn FnOnce() -> std::io::Result<()> + Send>;
 
 fn serve(server: &'static Server, listeners: Vec<Listener>, address: &str) -> Outcome {

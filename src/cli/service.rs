@@ -1,5 +1,5 @@
-//! What the services of this command share: their numbers for a monitor, and the lines of their units for systemd, which run
-//! this program with the present configuration.
+//! Code shared by the long-running services: building blocks for their systemd units, which run this program with the
+//! current configuration, and their metrics options.
 
 pub mod metrics;
 mod unit_command;
@@ -37,7 +37,7 @@ pub fn exec_start(words: &[String]) -> String {
     words.iter().enumerate().map(word).collect::<Vec<_>>().join(" ")
 }
 
-/// Refuses a path that a unit file or a crontab cannot hold. A line break would end the setting, and begin another one.
+/// Rejects a path that a unit file or a crontab cannot hold. A line break would end the setting and begin another.
 pub fn check_path(path: &str) -> Result<(), Failure> {
     if !path.contains(needs_escape) {
         return Ok(());
@@ -49,7 +49,7 @@ pub fn check_path(path: &str) -> Result<(), Failure> {
     Err(Failure::new(what).next("rename the file or folder, or reach it by a symbolic link."))
 }
 
-/// The folders of all tokens as a list for a unit, with `mark` before each.
+/// Returns the directories of all tokens as a list for a unit, each preceded by `prefix`.
 pub fn folders(context: &mut Context, mark: &str) -> Result<String, Failure> {
     let folder = |slot: &SlotConfig| Some(std::path::absolute(&slot.path).ok()?.parent()?.to_owned());
     let mut folders: Vec<PathBuf> = context.config()?.slots.iter().filter_map(folder).collect();
@@ -59,8 +59,8 @@ pub fn folders(context: &mut Context, mark: &str) -> Result<String, Failure> {
     Ok(folders.collect::<Vec<_>>().join(" "))
 }
 
-/// The lines of `[Unit]` that all services have. What a service needs may come late: accounts, the disks with its tokens
-/// and its configuration, and what systemd knows nothing of. So systemd has no limit for restarts.
+/// Returns the `[Unit]` lines common to all services. Dependencies may become available late: accounts, the disks with
+/// tokens and configuration, and things that systemd does not track. So restarts are unlimited.
 pub fn begin(context: &mut Context) -> Result<String, Failure> {
     let mut mounts = format!("RequiresMountsFor={}\n", folders(context, "")?);
     let config = context.options.config.clone().or_else(Config::place);
@@ -73,7 +73,7 @@ pub fn begin(context: &mut Context) -> Result<String, Failure> {
 /// The lines of `[Unit]` for a service that needs the machine's addresses when it starts.
 pub const AFTER_NETWORK: &str = "Wants=network-online.target\nAfter=network-online.target\n";
 
-/// The lines of `[Service]` that end the restarts after a wrong configuration or command line.
+/// Returns the `[Service]` lines that prevent restarts after a configuration or usage error.
 pub fn restart_exceptions() -> String {
     format!("Environment={SUPERVISED}=1\nRestartPreventExitStatus={STAYS_DOWN} 2\n")
 }
@@ -107,10 +107,10 @@ pub fn seal_credentials(slots: &[SlotConfig]) -> String {
     lines.into_iter().collect()
 }
 
-/// What no service needs, whatever its token and its configuration. Each unit has the rest.
+/// The hardening settings common to all services. Each unit adds its own.
 ///
-/// `ProtectProc=` and `PrivateUsers=` are missing, because a service names the programs that connect or hold the token's file.
-/// A service that runs as root may give files away: the files of a token belong to its owner.
+/// `ProtectProc=` and `PrivateUsers=` are omitted, because a service identifies the programs that connect or hold the
+/// token file. `@chown` is allowed, because a service that runs as root must give a token's files to the token's owner.
 pub const WALLS: &str = "LimitCORE=0
 LimitMEMLOCK=infinity
 NoNewPrivileges=yes
@@ -132,8 +132,8 @@ SystemCallFilter=~@privileged @resources
 SystemCallFilter=@chown
 ";
 
-/// The lines that hide home and temporary folders from a service. Each is left out if the command line or the
-/// configuration names a file there.
+/// Returns the lines that hide the home and temporary directories from a service. Each is omitted if the command line
+/// or the configuration refers to a file there.
 pub fn hidden_folders(context: &mut Context, command: &UnitCommand) -> Result<String, Failure> {
     let names = format!("{:?} {:?}", command.words(), context.config()?);
     let settings: [(&str, &[&str]); 2] =
@@ -143,8 +143,9 @@ pub fn hidden_folders(context: &mut Context, command: &UnitCommand) -> Result<St
     Ok(unused.map(|(line, _)| line).collect())
 }
 
-/// The `User=` line of a unit: the owner of the token's file. Files that root made beside it could not be opened by
-/// anybody else. Empty if the service runs as root, which gets a warning unless root owns the token.
+/// Returns the `User=` line for the owner of the token file. If the service ran as root, nobody else could open the
+/// files that it creates next to the token. Empty if the service runs as root, with a warning unless root owns the
+/// token.
 pub fn user(file: &Path) -> Result<String, Failure> {
     let owner = match std::fs::metadata(file) {
         Ok(metadata) => metadata.uid(),
@@ -153,7 +154,7 @@ pub fn user(file: &Path) -> Result<String, Failure> {
     Ok(if owner == 0 { String::new() } else { format!("User={owner}\n") })
 }
 
-/// The account for a token that is absent or cannot be examined: the owner of the nearest visible folder.
+/// Guesses the owner of a token that is missing or inaccessible: the owner of the nearest visible directory.
 fn likely_owner(file: &Path, error: &std::io::Error) -> Result<u32, Failure> {
     let file = std::path::absolute(file).unwrap_or_else(|_| file.to_owned());
     let folder = file.ancestors().find_map(|folder| std::fs::metadata(folder).ok());

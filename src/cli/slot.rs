@@ -49,7 +49,7 @@ struct Row {
     loosened: String,
 }
 
-/// A slot whose token is at a service. Its state is known there.
+/// Builds the row for a remote slot, whose state only the service knows.
 fn remote_row(slot: &RemoteSlot) -> Row {
     let file = slot.service.iter().map(Address::with_scheme).collect::<Vec<_>>().join(" ");
     let (label, serial, seal, loosened) = Default::default();

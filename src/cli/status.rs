@@ -1,4 +1,4 @@
-//! `strongroom status`: what the token is. `token.rs` describes one whose file is on this machine.
+//! `strongroom status`: describes the token. Local tokens are handled in `token.rs`.
 
 use crate::Run;
 use crate::context::Context;
@@ -9,7 +9,7 @@ use strongroom_model::config::RemoteSlot;
 #[derive(clap::Args)]
 pub struct Status {}
 
-/// A token at a service, as every program sees it.
+/// The status of a remote token, as any client sees it.
 #[derive(Serialize)]
 struct AtService {
     slot: u64,

@@ -1,4 +1,4 @@
-//! What Linux does in its own way. `windows/system.rs` has the same names.
+//! Linux implementations of platform-specific operations. `windows/system.rs` has the same interface.
 
 pub use std::os::unix::fs::FileExt;
 pub use strongroom_token::store::real_path;
@@ -11,23 +11,24 @@ use std::path::{Path, PathBuf};
 use strongroom_model::config::{Config, base};
 use tempfile::NamedTempFile;
 
-/// Who may change the machine's files.
+/// The name of the administrator account, for messages.
 pub const ADMINISTRATOR: &str = "root";
 
-/// The keys that end what a person types.
+/// The key combination that ends terminal input.
 pub const END_OF_INPUT: &str = "Ctrl-D";
 
-/// The variable that names the folder for temporary files.
+/// The environment variable for the temporary directory.
 pub const TEMPORARY_FOLDER: &str = "TMPDIR";
 
-/// Options for writing. Only the owner may read a file that they make.
+/// Returns options for writing a file that only its owner can read.
 pub fn private_file() -> OpenOptions {
     let mut options = OpenOptions::new();
     options.write(true).mode(0o600);
     options
 }
 
-/// Gives a draft the owner and the permissions of the file that it will replace. False if this account may not.
+/// Gives a temporary file the owner and permissions of the file that it will replace. Returns false if this account may
+/// not.
 pub fn inherit(draft: &File, before: &Metadata) -> io::Result<bool> {
     let own = draft.metadata()?;
     if (own.uid(), own.gid()) != (before.uid(), before.gid())
@@ -38,7 +39,7 @@ pub fn inherit(draft: &File, before: &Metadata) -> io::Result<bool> {
     draft.set_permissions(Permissions::from_mode(before.mode() & 0o777)).map(|()| true)
 }
 
-/// Puts a draft in the place of a file, which need not be there.
+/// Renames a temporary file to `path`, replacing any existing file.
 pub fn replace(draft: NamedTempFile, path: &Path) -> io::Result<()> {
     draft.persist(path).map(drop).map_err(|error| error.error)
 }
@@ -56,7 +57,7 @@ pub fn length(file: &File) -> io::Result<Option<u64>> {
     file.metadata().map(|file| file.is_file().then_some(file.len()))
 }
 
-/// The configuration that this account's programs read. Only root changes the one for all.
+/// Returns the path of the configuration that this account's programs read. Only root changes the system-wide one.
 pub fn usual_configuration() -> PathBuf {
     let for_all = PathBuf::from("/etc/strongroom/config.toml");
     let own = base("XDG_CONFIG_HOME", ".config").map(|folder| folder.join("strongroom/config.toml"));

@@ -1,4 +1,4 @@
-//! A token whose file is on this machine: what `strongroom status` says of it, and `strongroom verify`.
+//! `strongroom status` and `strongroom verify` for a token whose file is on this machine.
 
 use crate::context::{Context, unusable};
 use crate::output::{Answer, Failure, Outcome};

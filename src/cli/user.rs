@@ -1,4 +1,4 @@
-//! `strongroom user`: the users and officers of the token.
+//! `strongroom user`: manages the token's users and officers.
 
 mod configured;
 mod logged_out;
@@ -43,7 +43,7 @@ pub enum Command {
         #[arg(long, value_name = "FILE")]
         new_password_file: Option<PathBuf>,
     },
-    /// Delete a user. Needs an officer; who is logged in as the user is logged out everywhere.
+    /// Delete a user. Needs an officer. All programs that are logged in as the user are logged out.
     Delete {
         /// The user's name or id.
         name: String,
@@ -53,8 +53,8 @@ pub enum Command {
     },
     /// Give a user another name; password and keys stay. Needs an officer.
     ///
-    /// Two hosts of a cluster that did not hear each other may have made two users of one name: `user list` says so,
-    /// and the id there names each of them, here and for `user delete`.
+    /// Partitioned hosts of a cluster may each have created a user with the same name. `user list` reports this, and
+    /// shows the ids that identify them, here and for `user delete`.
     Rename {
         /// The present name, or the id.
         #[arg(value_name = "USER")]
@@ -74,15 +74,16 @@ pub enum Command {
         /// The user's name or id.
         name: String,
     },
-    /// Take a user with the password to a clone of this token, a cluster that was made as a copy of this one. Needs
-    /// an officer here and there.
+    /// Copy a user, with their password, to a clone of this token: a cluster that was created as a copy of this one.
+    /// Needs an officer on both.
     Replicate {
         /// The user's name.
         name: String,
         #[command(flatten)]
         to: replicate::To,
     },
-    /// Open what was encrypted for a password that you had earlier: in a backup, or on a host that was cut off.
+    /// Regain access to what was encrypted under a former password of yours: in a backup, or on a host that was
+    /// partitioned.
     FormerPassword {
         /// A file with the former password.
         #[arg(long, value_name = "FILE")]
@@ -137,7 +138,7 @@ struct Row {
     /// `given` if an officer chose it, `own` if the user did; empty for the host.
     password: &'static str,
     id: String,
-    /// What an officer's part in resets is; only for the reset policy `quorum`.
+    /// An officer's status in the reset quorum. Only for the reset policy `quorum`.
     #[serde(skip_serializing_if = "Option::is_none")]
     resets: Option<&'static str>,
     /// What to do if two users have the same name.
@@ -190,7 +191,7 @@ fn list(context: &mut Context) -> Outcome {
     Ok(Answer::rows("users", rows))
 }
 
-/// An officer's part in resets, in words.
+/// Describes an officer's status in the reset quorum.
 fn part(part: Part) -> &'static str {
     match part {
         Part::Holds => "takes part",
@@ -323,7 +324,8 @@ fn change_password(
     Ok(with_logins(context, sentence, (&name, ended), &format!("user set-password {name}")))
 }
 
-/// Says what becomes of programs that are logged in as a user with a new password. `command` gave it.
+/// Builds the output of a password change, which says what happens to programs logged in as the user. `command` is the
+/// command that changed it.
 fn with_logins(
     context: &mut Context,
     sentence: String,
@@ -366,12 +368,12 @@ enum Whose {
     Of(String),
 }
 
-/// Whether the password to change is the acting user's own. If it is not, an officer gives the new one.
+/// Determines whether the acting user changes their own password, or an officer sets another user's.
 fn whose(context: &mut Context, name: Option<&str>) -> Result<Whose, Failure> {
     let Some(name) = name else { return context.anyone().map(Whose::Own) };
     let logged_in = context.logged_in()?.map(|login| login.name.clone());
     let acting = logged_in.or_else(|| context.options.identity.given_name());
-    // A password that is given is another one's: the terminal's login has its own.
+    // An explicitly supplied password belongs to someone else: a terminal login already has its password.
     let is_given = context.options.identity.gives_password(None, false);
     let held = if is_given { None } else { context.terminal() };
     let acting = acting.or_else(|| Some(held?.name.clone()));

@@ -1,4 +1,4 @@
-//! What several commands say in the same words.
+//! Messages and descriptions shared by several commands.
 
 use crate::context::Context;
 use crate::output::Failure;
@@ -14,7 +14,7 @@ pub fn reset_policy(policy: ResetPolicy) -> String {
     }
 }
 
-/// What opens a token.
+/// Describes a seal: its key file, credential or passphrase.
 pub fn seal(config: &SealConfig) -> String {
     match config {
         SealConfig::KeyFile(path) => format!("key file {}", path.display()),
@@ -23,12 +23,12 @@ pub fn seal(config: &SealConfig) -> String {
     }
 }
 
-/// Says what to keep besides the token's file.
+/// Returns the advice to keep a copy of the seal.
 pub fn seal_advice(config: &SealConfig) -> String {
     format!("Keep a copy of its seal {} in a safe place: the token does not open without it.", seal(config))
 }
 
-/// Explains the token's errors about a change of a user. `unchanged` says what stayed as it was.
+/// Converts an error from changing a user into a `Failure`. `unchanged` says what did not happen.
 pub fn user_unchanged(context: &mut Context, error: Error, unchanged: &str) -> Failure {
     match error {
         Error::PinLenRange => bad_length(context.slot().map_or(4, |slot| slot.min_pin_length)),

@@ -1,5 +1,5 @@
-//! Checks whether a key belongs to one of the user's AWS KMS external key stores, which affects rotation.
-//! `kms/store.rs` creates the key stores' objects.
+//! Checks whether a key belongs to one of the user's AWS KMS external key stores, which affects rotation. The crate
+//! `strongroom_xks` creates the key stores' objects.
 
 use super::state;
 use crate::output::Failure;

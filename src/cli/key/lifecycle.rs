@@ -23,15 +23,15 @@ use strongroom_model::token::Handle;
 
 #[derive(clap::Subcommand)]
 pub enum Command {
-    /// Make a new version of a key of yours.
+    /// Create a new version of a key of yours.
     ///
     /// The new one, LABEL.next, is for the same users, and is pending: programs still use the old one. For a secret key
     /// that has a pending version already, the command fails.
     ///
     /// The new one becomes active, and gets the key's label and CKA_ID, when you import a certificate for it or use
-    /// --finish. The old one is LABEL.v1 from then on. It works until the end of the next day, and then only
-    /// verifies, decrypts, unwraps and derives. For a key pair without a certificate in the token you are asked at a
-    /// terminal whether anybody knows it.
+    /// --finish. The old one is LABEL.v1 from then on. It works until the end of the next day, and then only verifies,
+    /// decrypts, unwraps and derives. For a key pair without a certificate in the token, you are asked at a terminal
+    /// whether its public key is known elsewhere.
     Rotate(Rotate),
     /// List the versions of a key.
     Versions {

@@ -22,18 +22,18 @@ const OTHER: &str = "other messages";
 
 type Formatter = Box<dyn Fn(&log::Record<'_>) -> String + Send + Sync>;
 
-/// Set in a service.
+/// Set only if this process runs as a service.
 static FORMATTER: OnceLock<Formatter> = OnceLock::new();
 static LIMITER: Mutex<RateLimiter> = Mutex::new(RateLimiter(BTreeMap::new()));
 /// Wakes the thread that reports suppressed lines.
 static SUPPRESSED: Condvar = Condvar::new();
 
-/// From now on, log lines are printed when they are written, and not only warnings.
+/// Switches to service logging: lines are printed immediately, and include the info level.
 pub fn log_at_once() {
     log_at_once_with(|record| record.args().to_string());
 }
 
-/// As [`log_at_once`]. `format` gives the text of each line.
+/// Like [`start_service_log`], with `format` producing the text of each line.
 pub fn log_at_once_with(format: impl Fn(&log::Record<'_>) -> String + Send + Sync + 'static) {
     if FORMATTER.set(Box::new(format)).is_ok() {
         // Without this thread, the counts are reported when the service ends.
@@ -94,8 +94,8 @@ fn keep_reporting() {
     }
 }
 
-/// Groups records by their PKCS#11 error, or else their place in the source, and by client. Nothing in the result is chosen
-/// by the caller: a new process or program name gives no new limit.
+/// Returns the rate-limit key of a record: its PKCS#11 error or source location, and the client. The caller controls no
+/// part of the key, so a new process or program name does not get a new limit.
 fn kind_of(record: &log::Record<'_>) -> String {
     let text = record.args().to_string();
     let what = match text.split_once(": ") {

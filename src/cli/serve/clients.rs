@@ -75,7 +75,7 @@ impl Enroll {
     }
 }
 
-/// This host, and the cluster's other members by their names.
+/// Returns the default host list: this host, then the other cluster members by name.
 fn usual_hosts(token: &Token, listen: Option<SocketAddr>) -> Result<Vec<Address>, Failure> {
     let listen = listen.ok_or_else(|| {
         Failure::new("The service of this configuration does not listen for other machines.").next(
@@ -101,7 +101,7 @@ fn usual_hosts(token: &Token, listen: Option<SocketAddr>) -> Result<Vec<Address>
 struct Row {
     name: String,
     state: &'static str,
-    /// Empty: anybody.
+    /// Empty means any user.
     users: String,
     /// When the invitation or the certificate ends.
     until: String,

@@ -1,4 +1,4 @@
-//! `strongroom serve host-key`: shows or renews the key by which clients recognise this host.
+//! `strongroom serve host-key`: shows or renews the host key that clients pin.
 
 use crate::context::Context;
 use crate::enroll::checksum::trust_line;
@@ -8,8 +8,8 @@ use strongroom_base::error::Error;
 
 #[derive(clap::Args)]
 pub struct HostKey {
-    /// Make a new key first, after a copy of the token's file and its seal key may have been taken. Clients cannot
-    /// connect until they have run the new line. Not for a member of a cluster.
+    /// Generate a new key first, if the token's file and its seal key may have been stolen. Clients cannot connect
+    /// until they have run the new line. Not for a member of a cluster.
     #[arg(long)]
     renew: bool,
 }

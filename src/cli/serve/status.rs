@@ -1,4 +1,4 @@
-//! `strongroom serve status` and `logout`: who uses the service, and who has to log in again.
+//! `strongroom serve status` and `logout`: list the service's clients, and log a user out of all of them.
 
 use crate::context::Context;
 use crate::hosts;
@@ -55,7 +55,8 @@ impl Logout {
             ))
             .next("`strongroom doctor` says why the token cannot be written."),
         })?;
-        // Once this command has ended, C_GetSessionInfo in an idle program no longer answers from its cache.
+        // Wait, so that once this command has ended, C_GetSessionInfo in an idle program no longer returns cached
+        // state.
         std::thread::sleep(strongroom_client::pkcs11::IDLE_CHECK_INTERVAL);
         let name = &self.name;
         let next = "Restart or reload those that do not log in again by themselves, such as web servers.";
@@ -76,7 +77,8 @@ fn is_unknown(context: &mut Context, name: &str) -> bool {
     !config.slots.is_empty() && config.slots.iter().all(|slot| lacks(slot.id))
 }
 
-/// The socket of the service: the one that programs with this configuration use, or that a service with it has.
+/// Returns the service's socket path: the explicit one, else the one that clients with this configuration use, else the
+/// one that a service with it listens on.
 fn place(given: &Option<PathBuf>, context: &mut Context) -> Result<PathBuf, Failure> {
     let config = context.config()?;
     let remote =
@@ -104,7 +106,7 @@ impl Status {
     }
 }
 
-/// The clients of the service with this socket. None are shown to accounts that may not ask.
+/// Lists the clients of the service at this socket. The list is empty for unauthorised accounts.
 pub fn clients(socket: &Path) -> std::io::Result<Vec<Client>> {
     let mut names = BTreeMap::new();
     let client = |line: &str| {
@@ -116,7 +118,7 @@ pub fn clients(socket: &Path) -> std::io::Result<Vec<Client>> {
             Err(_) => account.to_owned(),
         };
         let program = parts.next()?.to_owned();
-        // A service that was started before an update may not count.
+        // An older service may not report call counts.
         let calls = parts.next().and_then(|calls| calls.parse().ok()).unwrap_or_default();
         let users = parts.next().unwrap_or_default().to_owned();
         Some(Client { since, account, process, program, calls, users })

@@ -1,4 +1,4 @@
-//! Unit files for systemd: the socket, which programs connect to, and the service, which starts with the first of them.
+//! The systemd units of `serve`: the socket unit, and the service that the first connection activates.
 
 use crate::context::Context;
 use crate::output::Failure;
@@ -35,7 +35,7 @@ impl Unit {
 fn socket(context: &mut Context, service: &ServiceConfig) -> Result<String, Failure> {
     let path = listen_stream(&service.socket)?;
     let owner = user(&context.slot()?.path)?;
-    // The service's account may ask who is connected.
+    // The service's account owns the socket, so that it can query who is connected.
     let owner = if owner.is_empty() { owner } else { format!("Socket{owner}") };
     Ok(format!(
         "[Unit]\nDescription=Strongroom: programs that use its keys connect here\n\n[Socket]\n\
@@ -62,13 +62,13 @@ fn listen_stream(socket: &Path) -> Result<String, Failure> {
     Ok(text.replace('%', "%%"))
 }
 
-/// What the service may do: change its tokens' folders, and speak to programs on this host. Members of a cluster also
-/// speak to etcd. Monitors and clients come over the network, too.
+/// Builds the service unit. The service may write to its tokens' directories and talk to local programs. It gets
+/// network access only for etcd, metrics or remote clients.
 fn service(context: &mut Context, config: &Config, command: &UnitCommand) -> Result<String, Failure> {
     let owner = user_of_server(&context.slot()?.path)?;
     let ServiceConfig { listen, metrics, .. } = config.service;
     let is_member = config.slots.iter().any(|slot| slot.cluster.is_some());
-    // No socket of systemd starts it for other machines.
+    // Socket activation does not cover remote clients, so start at boot.
     let at_boot = if listen.is_some() { "WantedBy=multi-user.target\n" } else { "" };
     let needs_addresses = listen.is_some() || metrics.is_some_and(|address| !address.ip().is_loopback());
     let after_network = if needs_addresses { AFTER_NETWORK } else { "" };

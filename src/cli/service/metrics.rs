@@ -10,7 +10,7 @@ pub struct Options {
     /// Serve metrics (OpenMetrics) at http://ADDRESS/metrics [default: `metrics` of the configuration].
     #[arg(long, value_name = "ADDRESS", value_parser = parse_listen_address)]
     metrics: Option<SocketAddr>,
-    /// Let that be an address that other machines reach.
+    /// Allow a metrics address that other machines can reach.
     #[arg(long, requires = "metrics")]
     metrics_from_network: bool,
 }
@@ -30,7 +30,7 @@ impl Options {
         Ok(Some(address))
     }
 
-    /// Serves the numbers until the process ends, if an option or the configuration gives an address.
+    /// Serves the metrics until the process exits, if an option or the configuration gives an address.
     pub fn serve(&self, configured: Option<SocketAddr>, source: impl Source) -> Result<(), Failure> {
         let Some(address) = self.address(configured)? else { return Ok(()) };
         Ok(metrics_endpoint::serve(address, source)?)

@@ -14,8 +14,8 @@ use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use strongroom_model::config::Config;
 
-/// What was typed for a command. It must be the first field of the command's arguments, because clap removes each
-/// value from the matches when it fills that value's field.
+/// Captures the raw options of a command. It must be the first field of the command's arguments, because clap removes
+/// each value from the matches when it fills that value's field.
 pub struct TypedOptions(ArgMatches);
 
 impl clap::FromArgMatches for TypedOptions {
@@ -39,7 +39,7 @@ impl clap::Args for TypedOptions {
     }
 }
 
-/// The words of a command that works in any directory, and without the present environment.
+/// A command line that depends on neither the working directory nor the current environment.
 pub struct UnitCommand(Vec<String>);
 
 impl UnitCommand {
@@ -101,7 +101,7 @@ impl UnitCommand {
     }
 
     fn add_typed(&mut self, command: &[&str], matches: &ArgMatches) -> Result<(), Failure> {
-        // The description is not built, so each command has only its own options.
+        // `build` has not been called on the clap command, so each subcommand lists only its own options.
         let root = Arguments::command();
         let description = command.iter().try_fold(&root, |parent, name| parent.find_subcommand(name));
         for option in description.into_iter().flat_map(clap::Command::get_arguments) {

@@ -1,4 +1,4 @@
-//! Slots whose tokens are in files of this machine.
+//! `slot list` and `slot rename` for tokens whose files are on this machine.
 
 use super::Row;
 use crate::cluster::tell_colon;

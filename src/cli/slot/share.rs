@@ -1,6 +1,5 @@
-//! `slot share`: shares a token between several Unix users of one group. Files that are made later are shared as
-//! well: those beside the token through the folder's setgid bit (`store::share`), and a rotated seal because it
-//! keeps its mode.
+//! `slot share`: shares a token among the Unix users of a group. Files created later are shared too: those next to the
+//! token through the directory's setgid bit, and a rotated seal because it keeps its mode.
 
 use crate::context::Context;
 use crate::output::{Answer, Failure, Outcome};
@@ -18,7 +17,8 @@ fn number(group: &str) -> Option<u32> {
     String::from_utf8(found.stdout).ok()?.split(':').nth(2)?.trim().parse().ok()
 }
 
-/// Root may run this in a folder where others can write. So it never follows a link that one of them put there.
+/// Sets a file's owner, group and mode. Never follows a symbolic link, because root may run this in a directory that
+/// others can write to.
 fn give(path: &Path, owner: Option<u32>, group: u32, mode: u32) -> Result<()> {
     let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK;
     let file = fs::OpenOptions::new().read(true).custom_flags(flags).open(path)?;
@@ -27,7 +27,7 @@ fn give(path: &Path, owner: Option<u32>, group: u32, mode: u32) -> Result<()> {
     file.set_permissions(Permissions::from_mode(mode))
 }
 
-/// Gives a folder to the group, and those files in it that belong to the token or are backups.
+/// Shares a directory with the group, along with the files in it that `is_ours` accepts.
 fn give_folder(folder: &Path, group: u32, is_ours: impl Fn(&str) -> bool) -> Result<()> {
     give(folder, None, group, 0o2770)?;
     for entry in fs::read_dir(folder)? {
@@ -39,7 +39,7 @@ fn give_folder(folder: &Path, group: u32, is_ours: impl Fn(&str) -> bool) -> Res
     Ok(())
 }
 
-/// The nearest folder above this one that other users cannot enter.
+/// Returns the nearest ancestor directory that other users cannot enter.
 fn closed_above(folder: &Path) -> Option<PathBuf> {
     let is_closed = |folder: &&Path| fs::metadata(folder).is_ok_and(|found| found.mode() & 0o001 == 0);
     folder

@@ -1,12 +1,12 @@
-//! Where the configuration names a user. It knows names and no ids: after a rename or a deletion, it means nobody, or
-//! whoever gets the name next.
+//! Finds references to a user in the configuration. These are by name, not id, so after a rename or deletion they match
+//! nobody, or the next user with that name.
 
 use crate::context::Context;
 use crate::output::Failure;
 use strongroom_model::config::Config;
 use strongroom_token::UserInfo;
 
-/// The places that name this user for a slot, in the configuration's own words.
+/// Returns the settings that refer to this user for a slot, named as in the configuration file.
 fn places(config: &Config, slot: u64, name: &str) -> Vec<String> {
     let mut places = Vec::new();
     for slot in config.slots.iter().filter(|one| one.id == slot) {
@@ -29,7 +29,7 @@ fn places(config: &Config, slot: u64, name: &str) -> Vec<String> {
     places
 }
 
-/// The places that still name a user who was renamed or deleted, and a sentence about them on a line of its own: empty if
+/// Returns the settings that still refer to a renamed or deleted user, and a warning line about them, which is empty if
 /// there are none.
 pub fn left_in_configuration(
     context: &mut Context,

@@ -1,5 +1,5 @@
-//! The programs that a new password logs out. Each program alone knows as whom it is logged in, so all are named that use
-//! the token on this host, and all clients of the token.
+//! Lists the programs that a password change may log out. Only a program knows which user it is logged in as, so the
+//! list has every program that uses the token on this host, and every enrolled client.
 
 use crate::ask;
 use crate::context::Context;
@@ -10,8 +10,8 @@ use strongroom_token::store::users_of;
 /// The name of this command, which is also that of the service.
 const SERVICE: &str = "strongroom";
 
-/// The other programs that have the token's file open, and the clients of the service, such as `nginx (process 812)`. None
-/// where that cannot be found out.
+/// Lists the other programs that have the token file open, and the service's clients, such as `nginx (process 812)`.
+/// Empty if that cannot be determined.
 pub fn programs(context: &mut Context) -> Vec<String> {
     let (Ok(token), Ok(config)) = (context.token(), context.config()) else { return Vec::new() };
     let named = |process: u32| {
@@ -24,13 +24,13 @@ pub fn programs(context: &mut Context) -> Vec<String> {
         let here = clients.into_iter().filter(|client| !client.account.starts_with("client "));
         all.extend(here.map(|client| (client.program, client.process)));
     }
-    // Their programs may be at any host.
+    // A client's programs may be connected to any host.
     let clients =
         token.clients().unwrap_or_default().into_iter().map(|client| format!("programs on {}", client.name));
     all.into_iter().map(|(name, process)| format!("{name} (process {process})")).chain(clients).collect()
 }
 
-/// Asks at the terminal whether to go on. Scripts go on.
+/// Asks for confirmation at the terminal. Without a terminal, it proceeds.
 pub fn confirm(name: &str, programs: &[String]) -> Result<(), Failure> {
     if programs.is_empty() || !ask::is_somebody_there() {
         return Ok(());
