@@ -1,8 +1,8 @@
-//! `ci/bench cluster`: three hosts beside three members of etcd, all on this machine, and beside a bare client
-//! of that etcd, which is the very code of `src/replication/engine.rs` and takes turns with us. Prints ratios; exits 1
-//! when a promise is broken.
+//! The cluster benchmark (`ci/bench cluster`). Runs three hosts and three etcd members on this machine. The baseline is
+//! a bare etcd client, built from `src/replication/engine.rs`, whose runs alternate with Strongroom's. Prints the
+//! ratios, and exits with 1 if a performance target is missed.
 //!
-//! Usage: `cluster MODULE.so [RECORDS]`; the `strongroom` command lies beside the module.
+//! Usage: `cluster MODULE.so [RECORDS]`. The `strongroom` executable must be in the same directory as the module.
 
 #[path = "cluster/bare.rs"]
 mod bare;
@@ -20,7 +20,7 @@ fn main() {
     let mut arguments = std::env::args().skip(1).filter(|argument| !argument.starts_with("--"));
     let module = arguments.next().expect("usage: cluster MODULE.so [RECORDS]");
     let records: usize = arguments.next().map_or(100_000, |number| number.parse().expect("a number"));
-    // For a profiler: `ONLY=stream` and the like runs the one piece and what it stands on.
+    // For profiling: `ONLY=stream`, for example, runs only that benchmark and its prerequisites.
     let only = std::env::var("ONLY").unwrap_or_default();
     let wanted = |name: &str| only.is_empty() || only.split(',').any(|one| one == name);
     let mut promises = Promises::default();

@@ -1,13 +1,13 @@
-//! Architecture rules that neither the crate graph nor clippy checks: the layers inside a crate, where `unsafe` and C structures
-//! may occur, the single list of mechanisms, and the length of files.
+//! Tests of the architecture rules that neither the crate graph nor clippy checks: the layers inside a crate, where
+//! `unsafe` and C structures may occur, the single list of mechanisms, and the length of files.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// The modules of a directory from the top layer down; those between two `>` are in the same layer. Each may use only lower
-/// layers. Modules that are not listed may use all of them, and may be used by all.
+/// The modules of each directory, from the top layer down, with `>` between layers. A module may use only lower layers.
+/// Modules that are not listed are unrestricted in both directions.
 const LAYERS: &[(&str, &str)] = &[
     ("model", "mechanism > object > config"),
     ("token", "admin > session > token > store > audit"),
@@ -46,12 +46,12 @@ fn sources() -> Vec<(PathBuf, String)> {
     found.into_iter().map(|(p, t)| (p.strip_prefix(&root).expect("below src").to_owned(), t)).collect()
 }
 
-/// The lines of a file that are not comments, with their numbers.
+/// Returns the lines of a file that are not comments, with their zero-based line numbers.
 fn code(text: &str) -> impl Iterator<Item = (usize, &str)> {
     text.lines().enumerate().filter(|(_, l)| !l.trim_start().starts_with("//"))
 }
 
-/// As [`code`], but a `use` is one line for each path in it, however it is nested and broken into lines.
+/// Like [`code_lines`], but expands each `use` statement, however nested or wrapped, into one line per imported path.
 fn code_with_paths(text: &str) -> Vec<(usize, String)> {
     let (mut found, mut lines) = (Vec::new(), code(text));
     while let Some((number, line)) = lines.next() {
@@ -69,7 +69,7 @@ fn code_with_paths(text: &str) -> Vec<(usize, String)> {
     found
 }
 
-/// `a::{b, c::{d}};` has the paths `a::b` and `a::c::d`.
+/// Expands a `use` tree: `a::{b, c::{d}};` yields `a::b` and `a::c::d`.
 fn paths(tree: &str) -> Vec<String> {
     let (mut found, mut lists, mut path) = (Vec::new(), vec![String::new()], String::new());
     for letter in tree.chars() {
@@ -89,13 +89,14 @@ fn paths(tree: &str) -> Vec<String> {
     found
 }
 
-/// The names that a line has right after `inside`: `room` in `crate::room::file`.
+/// Returns the identifiers that directly follow `prefix` in a line. For the prefix `crate::`, `crate::module::item`
+/// yields `module`.
 fn names_after<'a>(line: &'a str, inside: &'a str) -> impl Iterator<Item = &'a str> {
     let name = |piece: &'a str| piece.split(|c: char| !c.is_alphanumeric() && c != '_').next();
     line.split(inside).skip(1).filter_map(name).filter(|name| !name.is_empty())
 }
 
-/// Finds which of `names` a line has right after `inside`.
+/// Returns the entries of `names` that directly follow `prefix` in a line.
 fn named<'a>(line: &str, inside: &str, names: &'a [(&'a str, u32)]) -> Vec<&'a (&'a str, u32)> {
     names_after(line, inside).filter_map(|name| names.iter().find(|(known, _)| *known == name)).collect()
 }
@@ -108,7 +109,8 @@ fn a_use_is_seen_in_every_form() {
     assert_eq!(rooms.map(|(room, _)| *room).collect::<Vec<_>>(), ["error", "error", "token", "ffi"]);
 }
 
-/// The Windows provider uses the client crate, so it must bring no token, database or async runtime.
+/// The Windows provider uses the client crate, so that crate must not depend on the token, a database or an async
+/// runtime.
 #[test]
 fn the_client_builds_without_the_library() {
     let tree =
@@ -129,7 +131,8 @@ fn the_client_builds_without_the_library() {
     }
 }
 
-/// How a file that lies this deep in a room begins the paths of the room's folders.
+/// Returns the path prefixes with which a file, `depth` levels below the directory `parent`, can refer to that
+/// directory's modules.
 fn ways_into(room: &str, depth: usize) -> Vec<String> {
     let from_root =
         room.split_once('/').map_or_else(|| "crate/".into(), |(_, rest)| format!("crate/{rest}/"));
@@ -172,7 +175,7 @@ fn arrows_between_folders_point_down_only() {
     }
 }
 
-/// `key.rs` uses all files of its folder, so whatever one of them took from it would close a circle.
+/// `key.rs` uses all of its submodules, so any import from it would create a dependency cycle.
 #[test]
 fn the_commands_for_keys_take_nothing_from_their_parent() {
     let (_, order) = LAYERS.iter().find(|(room, _)| *room == KEY_COMMANDS).expect("their order");
@@ -259,8 +262,8 @@ fn c_structs_stay_in_ffi() {
     }
 }
 
-/// No file outside `mechanism/` may hold a list of mechanisms. A few single numbers with a reason are allowed (the
-/// parameters of PSS and OAEP name hashes by CKM_ numbers), but no table.
+/// No file outside `mechanism/` may contain a list of mechanisms. A few individual constants are allowed where needed
+/// (PSS and OAEP parameters identify hashes by CKM_ constants).
 #[test]
 fn mechanisms_are_listed_once() {
     for (path, text) in sources() {
@@ -284,9 +287,9 @@ fn files_stay_readable() {
     }
 }
 
-/// Both implementations of a primitive are in files of the same name. Each function that both have must be in the
-/// random cases that compare them (`ci/differential`). The exceptions: random bytes are never equal, `set` returns
-/// only what the key was made with, and `complete` is a single function.
+/// The two backends implement each primitive in files of the same name. Every function that both provide must be
+/// covered by the differential tests (`ci/differential`). The exceptions: random bytes never match, `set` only returns
+/// the key's parameter set, and `complete` has a single implementation.
 #[test]
 fn what_both_implementations_do_is_compared() {
     const NOT_COMPARED: [&str; 3] = ["random::fill", "ml_kem::set", "rsa::complete"];

@@ -1,4 +1,5 @@
-//! Links and references work: every page and heading that a page or a comment names exists.
+//! Tests of the documentation: links and references resolve, examples are safe to run, and the threat model and
+//! assumptions are covered by tests.
 #![allow(clippy::expect_used)]
 
 use std::fs;
@@ -10,7 +11,7 @@ fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the repository")
 }
 
-/// All text files of the project whose names end like this.
+/// Returns the path and text of every project file whose name ends with `ending`.
 fn files(ending: &str) -> Vec<(PathBuf, String)> {
     fn walk(folder: &Path, ending: &str, found: &mut Vec<(PathBuf, String)>) {
         for entry in fs::read_dir(folder).expect("a folder") {
@@ -30,7 +31,7 @@ fn files(ending: &str) -> Vec<(PathBuf, String)> {
     found
 }
 
-/// A heading in the form that links to it use.
+/// Converts a Markdown heading to its link anchor.
 fn anchor(heading: &str) -> String {
     let kept = heading.trim().chars().filter(|c| c.is_alphanumeric() || " -_".contains(*c));
     kept.collect::<String>().to_lowercase().replace(' ', "-")
@@ -66,7 +67,7 @@ fn links_lead_somewhere() {
     assert!(links > 100, "only {links} links seen: the guard has gone blind");
 }
 
-/// Comments and messages name pages as `docs/page.md`, or `docs/page.md, "Heading"`.
+/// Comments and messages refer to pages as `docs/page.md`, or `docs/page.md, "Heading"`.
 #[test]
 fn pages_that_the_code_names_are_there() {
     let mut named = 0;
@@ -94,8 +95,9 @@ fn pages_that_the_code_names_are_there() {
     assert!(named > 10, "only {named} pages seen: the guard has gone blind");
 }
 
-/// People type what a page shows on machines that are in use. These options delete a token with all its keys, so the text just
-/// before them says that. The configuration in /etc may have other slots.
+/// Readers run documented commands on production machines. Options that erase a token must therefore have a warning in
+/// the same or the preceding paragraph. No example may overwrite the configuration in /etc, which may define other
+/// slots.
 #[test]
 fn no_page_takes_anything_from_its_reader() {
     const CONFIG: &str = "/etc/strongroom/config.toml";
@@ -122,14 +124,14 @@ fn no_page_takes_anything_from_its_reader() {
     assert!(pages > 5, "only {pages} lines name {CONFIG}: the guard has gone blind");
 }
 
-/// Rows of the threat model that no test can show, each with the reason.
+/// The rows of the threat model that cannot be tested, each with the reason.
 const UNTESTED: [(&str, &str); 3] = [
     ("the swap space", "what the kernel writes there is its own choice"),
     ("the program's own buffers", "the program wipes them, not the library"),
     ("a debugger on the program, or root", "nothing is defended"),
 ];
 
-/// A test names the row that it shows: `/// Threat model, "Section": the row's first cell`.
+/// A test declares the row that it covers with a comment: `/// Threat model, "Section": the row's first cell`.
 #[test]
 fn each_row_of_the_threat_model_has_a_test() {
     let page = fs::read_to_string(root().join("docs/threat-model.md")).expect("the page");
@@ -141,7 +143,7 @@ fn each_row_of_the_threat_model_has_a_test() {
             rows.push((section.clone(), cell.to_owned()));
         }
     }
-    // Each table begins with a row of titles. One section explains the keys.
+    // Skip each table's header row, and the section that only explains the key hierarchy.
     let titles = ["somebody", "policy"];
     rows.retain(|(section, cell)| {
         section != "The keys to a key" && !titles.iter().any(|title| cell.starts_with(title))
@@ -165,7 +167,7 @@ fn each_row_of_the_threat_model_has_a_test() {
     assert!(rows.len() > 40, "only {} rows seen: the guard has gone blind", rows.len());
 }
 
-/// The last cell of a row has tests or scripts, or says why there is none.
+/// The last cell of each row must name existing tests or scripts, or explain why there are none.
 #[test]
 fn each_assumption_about_others_has_a_test() {
     let page = fs::read_to_string(root().join("docs/assumptions.md")).expect("the page");

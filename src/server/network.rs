@@ -1,4 +1,5 @@
-//! The service's port for other machines: it finds out by TLS which client of which token connects, and enrols new ones.
+//! The service's TCP listener for remote clients. It identifies the client and its token by mutual TLS, and enrols new
+//! clients.
 
 use crate::certificates::{self, HostKey};
 use crate::listeners::{self, Admission, HANDSHAKE_TIMEOUT};
@@ -34,11 +35,12 @@ use tokio_rustls::rustls::{
 };
 use tokio_rustls::server::TlsStream;
 
-/// How long a machine that was refused has to read why.
+/// How long a rejected connection stays open, so that the peer can read the reason.
 const LAST_WORDS: Duration = Duration::from_secs(1);
-/// The longest request of a machine that is not enrolled, in bytes.
+/// The maximum length of an enrolment request, in bytes.
 const LONGEST: usize = 1024;
-/// How many bytes a machine may send before it has authenticated. A handshake takes 1 KiB, or 3 KiB with ML-KEM.
+/// The maximum number of bytes that a peer may send before it has authenticated. A handshake takes 1 KiB, or 3 KiB with
+/// ML-KEM.
 const MAX_HANDSHAKE_BYTES: usize = 8 << 10;
 
 type Wire = Limited<TcpStream>;
@@ -55,7 +57,7 @@ pub fn listen(address: SocketAddr) -> std::result::Result<TcpListener, Problem> 
     })
 }
 
-/// Answers other machines for ever. Fails if the socket does. Several threads may run this for one socket.
+/// Serves remote clients, and returns only if the socket fails. Several threads may run this on the same socket.
 pub async fn run(
     server: &'static Server,
     admission: &'static Admission,
@@ -88,23 +90,24 @@ pub async fn run(
     }
 }
 
-/// A socket with unread data is reset when it is closed, and the client would not learn why it was refused.
+/// Shuts down the connection and drains its input. Closing a socket with unread data sends a TCP reset, and the client
+/// would not learn why it was rejected.
 async fn close_gently(wire: &mut Wire) -> io::Result<()> {
     wire.shutdown().await?;
     while wire.read(&mut [0; 256]).await? > 0 {}
     Ok(())
 }
 
-/// What a machine has shown by the end of its handshake.
+/// The outcome of a handshake: an enrolled client, an enrolment request or a health check.
 enum Arrival<'a> {
     Client(Enrolled, Box<ServerConnection>),
     Enrolment(&'static Token, Code, PublicKey, Box<TlsStream<&'a mut Wire>>),
-    /// It wanted only a sign of life.
+    /// A health check, which needs no further response.
     Probe,
 }
 
-/// The client at the other end. `None`: the machine wanted a sign of life or a certificate, and has its answer; or it
-/// was too slow.
+/// Authenticates the peer, and returns the enrolled client. Returns `None` if the connection was a health check or an
+/// enrolment, both of which are handled here, or if it timed out.
 async fn identify(
     server: &'static Server,
     wire: &mut Wire,
@@ -114,7 +117,8 @@ async fn identify(
     match newcomer.within(HANDSHAKE_TIMEOUT, handshake(server, wire)).await.transpose()? {
         Some(Arrival::Client(enrolled, tls)) => Ok(Some((enrolled, *tls))),
         Some(Arrival::Enrolment(token, code, key, mut tls)) => {
-            // It may wait for the disk and for etcd. A right code is spent by it, so its answer is not given up.
+            // Enrolment may block on the disk and on etcd. It consumes a valid code, so it is not cancelled by a
+            // timeout or an eviction.
             let answer = tokio::task::spawn_blocking(move || enroll(token, &code, &key, from)).await??;
             let sent = async { tls.write_all(&answer).await.and(tls.flush().await) };
             newcomer.within(HANDSHAKE_TIMEOUT, sent).await.transpose().map(|_| None)
@@ -143,7 +147,7 @@ async fn handshake<'a>(server: &'static Server, wire: &'a mut Wire) -> io::Resul
     Ok(Arrival::Enrolment(token, code, key, Box::new(tls)))
 }
 
-/// Reads the one request that a machine without a certificate may make.
+/// Reads an enrolment request, the only request that is allowed without a client certificate.
 async fn read_enrolment(tls: &mut TlsStream<&mut Wire>) -> io::Result<(Code, PublicKey)> {
     if tls.read_u8().await? != FIRST {
         return Err(io::Error::other("it has no certificate"));
@@ -157,7 +161,7 @@ async fn read_enrolment(tls: &mut TlsStream<&mut Wire>) -> io::Result<(Code, Pub
     enrolment(&request).ok_or_else(unwanted)
 }
 
-/// Enrols the machine at this address, and returns the message that answers it.
+/// Enrols the client at address `from`, and returns the encoded response.
 fn enroll(token: &Token, code: &Code, key: &PublicKey, from: IpAddr) -> io::Result<Vec<u8>> {
     let machine = Process { pid: 0, program: from.to_string(), account: None, client: None };
     let certify = |client: &Client| certificates::of_client(token, client, key);
@@ -170,7 +174,7 @@ fn enroll(token: &Token, code: &Code, key: &PublicKey, from: IpAddr) -> io::Resu
     Ok(frame::end(answer.finish()).ok_or(ErrorKind::OutOfMemory)?)
 }
 
-/// The code and the public key in a request to be enrolled.
+/// Parses an enrolment request into its code and public key.
 fn enrolment(request: &[u8]) -> Option<(Code, PublicKey)> {
     let limits = Limits::new(LONGEST, |_| Ok(()));
     let mut fields = Fields::read(&mut Reader::new(request, &limits)).ok()?;
@@ -178,11 +182,13 @@ fn enrolment(request: &[u8]) -> Option<(Code, PublicKey)> {
     Some((fields.take("code").ok()?, fields.take("key").ok()?))
 }
 
-/// One handshake. The token is asked each time, so a revocation counts at once.
+/// Verifies the client certificate and supplies the host certificate for one TLS handshake. It queries the token each
+/// time, so a revocation takes effect immediately.
 struct Door {
-    /// `None`: the service has no such slot.
+    /// The requested token, or `None` if the service has no such slot.
     token: Option<&'static Token>,
-    /// The client whose certificate was shown. It has proved its key only when the handshake is over.
+    /// The client whose certificate was presented. Possession of its private key is proved only once the handshake
+    /// completes.
     client: OnceLock<Client>,
 }
 
@@ -197,12 +203,13 @@ impl Door {
         let builder = ServerConfig::builder_with_provider(tls::provider());
         let builder = builder.with_protocol_versions(&[&rustls::version::TLS13]).map_err(io::Error::other)?;
         let mut config = builder.with_client_cert_verifier(Arc::clone(&self) as _).with_cert_resolver(self);
-        // A resumed connection would show no certificate.
+        // Disable session resumption, because a resumed handshake presents no client certificate.
         (config.session_storage, config.send_tls13_tickets) = (Arc::new(NoServerSessionStorage {}), 0);
         Ok(config)
     }
 
-    /// A host that was removed from its cluster shows no key: it would hear of no revocation.
+    /// Returns the host's key and certificate. Fails if the host was removed from its cluster, because it would no
+    /// longer receive revocations.
     fn host_key(&self) -> Result<CertifiedKey> {
         let token = self.token.ok_or(Error::SlotIdInvalid)?;
         if token.was_removed()? {

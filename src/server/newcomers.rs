@@ -1,7 +1,8 @@
-//! Bounds what connections cost before they have authenticated: their number, and the bytes that each may send.
+//! Limits the resources that unauthenticated connections can use: their number, and the bytes that each may send.
 //!
-//! Such a connection has no thread. When all places are taken, the source with the most connections loses its oldest one.
-//! Refusing the new one instead would let anybody lock the real clients out by holding connections open.
+//! A pending connection has no thread. When the limit is reached, the oldest connection of the source with the most
+//! connections is evicted. Rejecting the new connection instead would let an attacker lock out legitimate clients by
+//! holding connections open.
 
 use crate::MemoryCharge;
 use parking_lot::Mutex;
@@ -17,12 +18,13 @@ use tokio::sync::Notify;
 
 const MAX_PLACES: usize = 10_000;
 const MIN_PLACES: usize = 16;
-/// Unauthenticated connections get one part in so many of the service's memory.
+/// Unauthenticated connections may use at most the service's memory divided by this number.
 const MEMORY_DIVISOR: u64 = 8;
-/// A connection keeps its place against its own source for this long, so that a burst of real clients gets through.
+/// How long a connection is protected from eviction by its own source, so that a burst of legitimate clients gets
+/// through.
 const GRACE_PERIOD: Duration = Duration::from_millis(250);
 
-/// Where a connection comes from.
+/// The origin of a connection: an IP address, or the UID of a Unix socket peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Source {
     Address(IpAddr),
@@ -30,7 +32,7 @@ pub enum Source {
 }
 
 impl From<IpAddr> for Source {
-    /// An IPv6 address counts as its /64, because providers give their customers that many.
+    /// Groups IPv6 addresses by their /64 prefix, because providers assign a whole /64 to one customer.
     fn from(client: IpAddr) -> Source {
         Source::Address(match client.to_canonical() {
             IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
@@ -50,7 +52,7 @@ impl std::fmt::Display for Source {
 
 pub struct Newcomers {
     places: usize,
-    /// The most memory that one connection takes, in bytes.
+    /// The maximum memory that one connection uses, in bytes.
     cost: usize,
     present: Mutex<Present>,
     freed: Notify,
@@ -59,9 +61,9 @@ pub struct Newcomers {
 #[derive(Default)]
 struct Present {
     last_serial: u64,
-    /// All connections, including those that were evicted and have not closed yet.
+    /// The number of connections, including those that were evicted but have not closed yet.
     count: usize,
-    /// Those that were not evicted, the oldest of each source first.
+    /// The connections that have not been evicted, grouped by source, oldest first.
     by_source: HashMap<Source, BTreeMap<u64, Place>>,
     listed: usize,
 }
@@ -71,7 +73,7 @@ struct Place {
     evicted: Arc<Notify>,
 }
 
-/// The place of one connection, until this is dropped.
+/// A guard for one admitted, unauthenticated connection. Dropping it frees the capacity for another.
 pub struct Newcomer {
     all: Arc<Newcomers>,
     source: Source,
@@ -91,7 +93,8 @@ impl Present {
         Some(place)
     }
 
-    /// Evicts a connection to make room for one of `new`. Returns how long to wait at most before the next attempt.
+    /// Tries to evict a connection in favour of one from the source `new`. Returns the maximum time to wait before the
+    /// next attempt.
     fn evict_for(&mut self, new: Source) -> Duration {
         let own = self.by_source.get(&new).map_or(0, BTreeMap::len);
         let oldest = self.by_source.iter().filter_map(|(source, places)| {
@@ -114,8 +117,8 @@ impl Present {
 }
 
 impl Newcomers {
-    /// For a service with `memory` bytes, whose unauthenticated connections take up to `cost` bytes each. They also leave
-    /// half of the descriptors to others.
+    /// Creates a limiter for a service with `memory` bytes, where each unauthenticated connection uses up to `cost`
+    /// bytes. These connections are also limited to half of the file descriptors.
     pub fn within(memory: u64, cost: usize) -> Arc<Newcomers> {
         let files = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
         let places = (memory / MEMORY_DIVISOR / cost as u64).min(files.map_or(u64::MAX, |files| files / 2));
@@ -126,7 +129,8 @@ impl Newcomers {
         Arc::new(Newcomers { places, cost, present: Mutex::default(), freed: Notify::new() })
     }
 
-    /// Waits for a place. The caller accepts no further connection meanwhile, so these wait in the kernel.
+    /// Waits until a connection can be admitted. The caller accepts no further connections meanwhile, so they queue in
+    /// the kernel's backlog.
     pub async fn admit(self: &Arc<Self>, source: Source) -> Newcomer {
         loop {
             let freed = pin!(self.freed.notified());
@@ -137,7 +141,7 @@ impl Newcomers {
         }
     }
 
-    /// The error says how long to wait at most before the next attempt.
+    /// Tries to admit a connection. On failure, returns the maximum time to wait before the next attempt.
     fn try_admit(self: &Arc<Self>, source: Source) -> Result<Newcomer, Duration> {
         let mut present = self.present.lock();
         if present.listed >= self.places {
@@ -157,7 +161,8 @@ impl Newcomers {
 }
 
 impl Newcomer {
-    /// Runs a step of the authentication. `None` if it takes longer than `limit`, or the connection is evicted.
+    /// Runs one step of authentication. Returns `None` if it takes longer than `limit`, or if the connection is
+    /// evicted.
     pub async fn within<T>(&self, limit: Duration, step: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
             biased;
@@ -177,10 +182,11 @@ impl Drop for Newcomer {
     }
 }
 
-/// A stream from which only so many bytes are read. rustls alone would buffer 64 KiB of an unfinished handshake.
+/// A stream that limits how many bytes can be read. Without it, rustls would buffer up to 64 KiB of an unfinished
+/// handshake.
 pub struct Limited<S> {
     pub stream: S,
-    /// `None`: no limit any more.
+    /// The number of bytes that may still be read, or `None` once the limit is lifted.
     pub remaining: Option<usize>,
 }
 
@@ -257,7 +263,7 @@ mod tests {
         let mut flooding: Vec<_> = (0..3).map(|_| newcomers.try_admit(flood).unwrap()).collect();
         let is_listed =
             |one: &Newcomer| newcomers.present.lock().by_source[&one.source].contains_key(&one.serial);
-        // The place is free only when the evicted connection has closed, and no second one is evicted meanwhile.
+        // Capacity is freed only when the evicted connection has closed, and no second connection is evicted meanwhile.
         assert!((0..2).all(|_| newcomers.try_admit(Source::Account(7)).is_err()));
         assert_eq!(flooding.iter().map(is_listed).collect::<Vec<_>>(), [false, true, true]);
         flooding.remove(0);

@@ -1,4 +1,4 @@
-//! The sockets of the service: from systemd, or made here.
+//! The service's Unix sockets: inherited through systemd socket activation, or created from the configuration.
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::fs::Permissions;
@@ -10,11 +10,11 @@ use std::time::{Duration, Instant};
 use strongroom_base::problem::Problem;
 use strongroom_model::config::ServiceConfig;
 
-/// How long a service that cannot start closes connections. systemd disables a socket that starts its service 20 times in
-/// 2 seconds, which programs that reconnect would otherwise cause.
+/// How long a service that cannot start keeps rejecting connections before it exits. systemd disables a socket that
+/// starts its service 20 times in 2 seconds, which reconnecting clients would otherwise cause.
 const REJECTION_PERIOD: Duration = Duration::from_secs(1);
 
-/// The sockets that systemd opened for this process.
+/// Returns the listening sockets that systemd passed to this process.
 pub fn of_systemd() -> Result<Vec<UnixListener>, Problem> {
     crate::listeners().map_err(|number| {
         Problem::new(format!("Socket {number} of systemd is no Unix socket that takes connections."))
@@ -22,10 +22,11 @@ pub fn of_systemd() -> Result<Vec<UnixListener>, Problem> {
     })
 }
 
-/// Closes the connections at systemd's sockets, for a service that cannot start.
+/// Accepts and closes connections on systemd's sockets, for a service that cannot start.
 ///
-/// systemd keeps listening after the service has ended. A connection left in the queue would block its program, and start
-/// the service again at once. This way programs get an error, and the first one after the repair starts the service.
+/// systemd keeps listening after the service has exited. A connection left in the backlog would block its client, and
+/// immediately restart the service. This way clients get an error, and the first connection after the problem is fixed
+/// starts the service.
 pub fn reject_clients(sockets: &[UnixListener]) {
     let sockets: Vec<_> = sockets.iter().filter(|socket| socket.set_nonblocking(true).is_ok()).collect();
     let mut waiting: Vec<_> = sockets.iter().map(|socket| PollFd::new(socket, PollFlags::IN)).collect();
@@ -37,7 +38,7 @@ pub fn reject_clients(sockets: &[UnixListener]) {
     }
 }
 
-/// A new socket where the configuration says.
+/// Creates a listening socket at the configured path.
 pub fn new(config: &ServiceConfig) -> Result<UnixListener, Problem> {
     let path = &config.socket;
     let failed = |error: std::io::Error| {
@@ -53,12 +54,13 @@ pub fn new(config: &ServiceConfig) -> Result<UnixListener, Problem> {
     Ok(listener)
 }
 
-/// The socket's mode. With a list of clients, the account at the other end decides. Without one, this mode does.
+/// Returns the socket's file mode. If a client list is configured, access is controlled by the peer's account, so the
+/// socket is open to all. Otherwise the file mode controls access.
 pub fn mode(config: &ServiceConfig) -> u32 {
     if config.clients.is_empty() { 0o660 } else { 0o666 }
 }
 
-/// Removes the socket of a service that ended without doing so.
+/// Removes a stale socket left by a previous service. Fails if a service is still listening on it.
 fn remove_old(path: &Path) -> Result<(), Problem> {
     match UnixStream::connect(path) {
         Ok(_) => Err(Problem::new(format!("A service answers at {} already.", path.display()))

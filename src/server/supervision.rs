@@ -1,21 +1,22 @@
-//! Tells the service manager whether restarting a failed service can help.
+//! Exit codes that indicate to the service manager whether restarting a failed service can help.
 
 use strongroom_base::problem::Problem;
 use strongroom_model::config::variable;
 
-/// The exit code of a service that another start would not help. Its unit does not start it again then.
+/// The exit code for a failure that a restart would not fix. The systemd unit does not restart the service after it.
 pub const STAYS_DOWN: u8 = 78;
 
-/// Set by units that understand [`STAYS_DOWN`] as a configuration error. Without it, such errors have the usual exit code.
+/// The environment variable set by units that treat [`EXIT_NO_RESTART`] as a configuration error. Without it, such
+/// errors use the default exit code.
 pub const SUPERVISED: &str = "STRONGROOM_SUPERVISED";
 
-/// Whether a printed unit runs this process.
+/// Whether this process runs under a service unit that Strongroom generated.
 pub fn is_supervised() -> bool {
     variable(SUPERVISED).is_some()
 }
 
-/// Gives a failure to bind a port the exit code [`STAYS_DOWN`] if the unit's sandbox forbids the port. A port that is in use, or
-/// an address that the machine does not have yet, is worth a retry.
+/// Sets the exit code of a bind failure to [`EXIT_NO_RESTART`] if the unit's sandbox forbids the port. Other failures
+/// are worth a retry, such as a port that is in use or an address that is not assigned yet.
 pub fn bind_failure(problem: Problem, error: &std::io::Error) -> Problem {
     match error.raw_os_error() {
         Some(libc::EAFNOSUPPORT | libc::EACCES) if is_supervised() => {

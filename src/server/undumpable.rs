@@ -1,14 +1,16 @@
-//! Keeps other processes of the service's account out of its memory, which holds the keys of the users who are logged in.
+//! Marks the service process as non-dumpable, so that other processes of the same account cannot read its memory, which
+//! holds the keys of logged-in users.
 
 use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 use std::time::Duration;
 use strongroom_base::problem::Problem;
 use strongroom_token::Token;
 
-/// How often a service looks whether a token's `-wal` or `-shm` file was removed.
+/// How often the service checks whether a token's `-wal` or `-shm` file was deleted.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// From now on, only root can trace this process, read its memory or its environment, or open its descriptors.
+/// Makes the process non-dumpable. Afterwards only root can trace it, read its memory or environment, or open its file
+/// descriptors.
 pub fn begin() -> Result<(), Problem> {
     set_dumpable_behavior(DumpableBehavior::NotDumpable).map_err(|error| {
         Problem::new(format!("The service cannot protect its memory from its own account: {error}."))
@@ -16,8 +18,8 @@ pub fn begin() -> Result<(), Problem> {
     })
 }
 
-/// Other processes open a removed `-wal` or `-shm` file through /proc, where they cannot reach those of this process.
-/// So this thread gives such files up, and all programs go on with new ones.
+/// Starts a thread that releases deleted `-wal` and `-shm` files, so that all processes can switch to new ones. Other
+/// processes normally reopen a deleted file through /proc, but cannot access the descriptors of a non-dumpable process.
 pub fn release_removed_logs(tokens: &'static [Token]) {
     let watch = move || {
         loop {

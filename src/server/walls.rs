@@ -1,5 +1,5 @@
-//! Whether programs that may connect to the service could also reach its tokens' files. Then the service would protect
-//! nothing: earlier packages gave one group both.
+//! Isolation check: detects accounts that can both connect to the service and write to its token files. The service
+//! protects nothing against such accounts. Earlier packages gave one group both permissions.
 
 use std::os::unix::fs::MetadataExt;
 use std::process::Command;
@@ -8,7 +8,8 @@ use strongroom_model::config::Config;
 const GROUP_WRITES: u32 = 0o020;
 const OTHERS_WRITE: u32 = 0o002;
 
-/// A group that can write to a token's folder or file, and who of it may connect.
+/// An isolation failure: a group can write to a token's directory or file, and some of its members can connect to the
+/// service.
 pub struct Breach {
     pub path: String,
     pub group: u32,
@@ -17,22 +18,22 @@ pub struct Breach {
 
 #[derive(Debug, PartialEq, Eq)]
 enum Who {
-    /// The socket is open to all, and no list of clients limits them.
+    /// The socket is accessible to all accounts, and no client list restricts them.
     Everybody,
-    /// The socket has the same group.
+    /// The socket has the same group as the token's files.
     WholeGroup,
-    /// Some accounts: the commands that take them out of the group.
+    /// Individual accounts. Holds the shell commands that remove them from the group.
     Accounts(Vec<String>),
 }
 
 impl Breach {
-    /// What to do about it.
+    /// Returns advice on how to fix the problem.
     pub fn mend(&self) -> String {
         match &self.who {
             Who::Everybody => "everybody may connect: name the accounts that may in [[service.client]], or give the \
                                socket mode 0660 and a group of its own; or give the folder mode 0700"
                 .to_owned(),
-            // systemd keeps an open socket as it is when an update brings another group for it.
+            // systemd does not change the group of an open socket when an update changes the unit.
             Who::WholeGroup => "`systemctl restart strongroom-serve.socket` if its unit has another group by now \
                    (SocketGroup=strongroom-clients), and restart the programs that connect; or give the folder mode \
                    0700"
@@ -42,7 +43,7 @@ impl Breach {
     }
 }
 
-/// Who may connect and write to the tokens' files.
+/// Finds the tokens whose files are writable by accounts that can also connect to the service.
 pub fn breaches(config: &Config) -> Vec<Breach> {
     let Ok(socket) = std::fs::metadata(&config.service.socket) else { return Vec::new() };
     let clients = config.service.clients.iter().map(|client| client.account.clone()).collect();
@@ -58,16 +59,17 @@ pub fn breaches(config: &Config) -> Vec<Breach> {
     breaches.collect()
 }
 
-/// What decides who may connect.
+/// The settings that determine which accounts can connect to the socket.
 struct Socket {
     mode: u32,
     group: u32,
-    /// The accounts of `[[service.client]]`, by name or number. Empty: whoever can open the socket.
+    /// The accounts in `[[service.client]]`, by name or UID. If empty, any account that can open the socket is allowed.
     clients: Vec<String>,
 }
 
 impl Socket {
-    /// Who of a group may connect. Root and the token's `owner` do not count: the files are theirs anyway.
+    /// Returns the members of `group` that can connect, if any. Root and the token's `owner` are ignored, because they
+    /// can access the files anyway.
     fn admits_of(&self, group: u32, owner: u32, getent: &Getent) -> Option<Who> {
         let is_open = self.mode & OTHERS_WRITE != 0;
         match is_open {
@@ -88,7 +90,7 @@ impl Socket {
     }
 }
 
-/// Returns what `getent` prints for these words.
+/// A function that returns the output of `getent` for the given arguments. Tests replace it.
 type Getent = dyn Fn(&[&str]) -> String;
 
 fn getent(words: &[&str]) -> String {
@@ -103,7 +105,7 @@ struct Account {
 }
 
 impl Account {
-    /// From a line of `passwd`.
+    /// Parses a line in `passwd` format.
     fn parse(line: &str) -> Option<Account> {
         let [name, _, number, group, ..] = line.split(':').collect::<Vec<_>>()[..] else { return None };
         Some(Account {
@@ -117,7 +119,7 @@ impl Account {
 struct Group {
     number: u32,
     name: String,
-    /// Accounts whose primary group it is need not be listed.
+    /// The members listed in the group's entry. This need not include accounts that have it as their primary group.
     listed: Vec<String>,
 }
 
@@ -134,7 +136,7 @@ impl Group {
         account.primary_group == self.number || self.listed.contains(&account.name)
     }
 
-    /// The names of all its accounts.
+    /// Returns the names of all members, including accounts that have this as their primary group.
     fn accounts(&self, getent: &Getent) -> Vec<String> {
         let all = getent(&["passwd"]);
         let primary = all.lines().filter_map(Account::parse).filter(|one| one.primary_group == self.number);
@@ -142,7 +144,7 @@ impl Group {
         self.listed.iter().cloned().chain(unlisted).collect()
     }
 
-    /// Empty for an account that is not in the group.
+    /// Returns the shell commands that remove an account from this group, or none if it is not a member.
     fn commands_to_leave(&self, account: &Account) -> Vec<String> {
         let name = &account.name;
         let listed = self.listed.contains(name).then(|| format!("`gpasswd --delete {name} {}`", self.name));

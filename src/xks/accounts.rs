@@ -1,8 +1,8 @@
-//! The users whose key stores are served. Each is an application of its own over the same token, with a login, sessions and
-//! keys that the others do not have.
+//! The crypto users whose key stores the proxy serves. Each is a separate PKCS#11 application on the same token, with
+//! its own login, sessions and keys.
 //!
-//! Stores, lists and credentials are read again after [`FRESH`], so that a change in the token, perhaps by another host of
-//! the cluster, counts soon.
+//! Key stores, key lists and credentials are cached for [`CACHE_TTL`], so that a change in the token, possibly made by
+//! another host of the cluster, takes effect quickly.
 
 use crate::repeats::Accepted;
 use crate::signature::signing_key;
@@ -22,32 +22,33 @@ use strongroom_token::Token;
 use strongroom_token::session::application::{Application, Host};
 use strongroom_token::session::{Library, Output};
 
-/// How long what was read of the token is used.
+/// How long data read from the token is cached.
 const FRESH: Duration = Duration::from_secs(1);
-/// The least time between two logins.
+/// The minimum interval between login attempts.
 const LOGIN_PAUSE: Duration = Duration::from_secs(5);
 
 /// Supplies a user's password for each login.
 pub trait PasswordSource: Send + Sync {
     fn read(&self) -> std::result::Result<Secret, Problem>;
 
-    /// How the operator gives the proxy a changed password, as a sentence without its full stop.
+    /// Returns instructions for giving the proxy a changed password, as a sentence without a full stop.
     fn remedy(&self) -> String;
 }
 
-/// What was last read of the token.
+/// The cached key stores, and when they were read from the token.
 #[derive(Default)]
 struct Seen {
     at: Option<Instant>,
     stores: Vec<Arc<ServedStore>>,
 }
 
-/// The last login, and its password if that was wrong. It is not tried again: that would lock the user.
+/// The last login attempt, and its password if that was rejected. A rejected password is not retried, because that
+/// would lock the user out.
 #[derive(Default)]
 struct LastLogin {
     at: Option<Instant>,
     wrong: Option<Secret>,
-    /// What the log says of it.
+    /// The last error that was logged, so that it is not logged again.
     complaint: String,
 }
 
@@ -56,27 +57,27 @@ pub struct Account {
     password: Box<dyn PasswordSource>,
     application: Application<'static>,
     slot: u64,
-    /// Sessions that nobody uses now.
+    /// The pool of idle sessions.
     sessions: Mutex<Vec<u64>>,
     seen: Mutex<Seen>,
     last_login: Mutex<LastLogin>,
-    /// Requests for this user's key stores.
+    /// The replay cache for requests to this user's key stores.
     pub accepted: Accepted,
-    /// Which callers of KMS may use a key.
+    /// The rules for which AWS principals may use which keys.
     allowed: Vec<KmsAllowed>,
 }
 
-/// A key store, with what its requests need.
+/// A key store, with its caches of signing keys and key lookups.
 pub struct ServedStore {
     pub store: Store,
-    /// By access key id: the day and its signing key.
+    /// Cached SigV4 signing keys by access key ID, each with the date for which it was derived.
     signing: Mutex<HashMap<String, (String, Arc<Secret>)>>,
-    /// By key id: when the key was looked up.
+    /// Cached keys by key ID, each with the time of its lookup.
     keys: Mutex<HashMap<String, (Instant, Arc<ListedKey>)>>,
 }
 
 impl Account {
-    /// A user who is not logged in yet.
+    /// Creates an account that is not logged in yet.
     pub fn new(
         host: &'static Host,
         slot: u64,
@@ -89,7 +90,7 @@ impl Account {
         Ok(Account { user, password, application, slot, sessions, seen, last_login, accepted, allowed })
     }
 
-    /// Whether a caller of KMS may use this key of a store.
+    /// Checks whether an AWS principal may use the given key of a key store.
     pub fn lets_use(&self, store: &str, key: &str, principal: Option<&str>) -> bool {
         may_use(&self.allowed, (store, key), principal.unwrap_or_default())
     }
@@ -116,12 +117,13 @@ impl Account {
         self.password.read()
     }
 
-    /// Whether the user has no login any more.
+    /// Whether the user is currently logged out.
     pub fn is_logged_out(&self) -> bool {
         matches!(self.library().logged_in(self.slot), Ok(None))
     }
 
-    /// Logs in again after the login ended: the user has a new password, or was deleted and came back.
+    /// Logs in again after the login has ended, because the user's password changed or the user was deleted and
+    /// restored.
     fn log_in_again(&self) -> Result<()> {
         let wrong = {
             let mut last = self.last_login.lock();
@@ -158,7 +160,7 @@ impl Account {
         }
     }
 
-    /// Says once in the log why KMS gets errors.
+    /// Logs why requests from KMS fail, unless the same reason was logged last, and returns `UserNotLoggedIn`.
     fn stay_out(&self, why: &str) -> Result<()> {
         let mut last = self.last_login.lock();
         if last.complaint != why {
@@ -168,7 +170,7 @@ impl Account {
         Err(Error::UserNotLoggedIn)
     }
 
-    /// Lends a session for one piece of work.
+    /// Runs `f` with a session from the pool, opening a new one if none is idle.
     pub fn with_session<T>(&self, work: impl FnOnce(u64) -> Result<T>) -> Result<T> {
         let free = self.sessions.lock().pop();
         let session = match free {
@@ -182,7 +184,7 @@ impl Account {
         done
     }
 
-    /// Does something with the token as this user sees it.
+    /// Runs `f` with this user's view of the token, logging in again if necessary.
     pub fn with_view<T>(&self, work: impl Fn(&View) -> Result<T>) -> Result<T> {
         let (library, token) = (self.library(), self.token()?);
         loop {
@@ -192,14 +194,15 @@ impl Account {
             };
             let view = |session| View { library, token, login: Arc::clone(&login), session };
             let done = self.with_session(|session| work(&view(session)));
-            // Whoever is logged out sees a token without stores and keys, and the work may be the first to notice it.
+            // After a logout the token appears to have no stores or keys, so `f` may have returned a wrong result.
+            // Retry in that case.
             if !login.ended() {
                 return done;
             }
         }
     }
 
-    /// The user's key stores, at most [`FRESH`] old.
+    /// Returns the user's key stores, cached for at most [`CACHE_TTL`].
     pub fn stores(&self) -> Result<Vec<Arc<ServedStore>>> {
         let mut seen = self.seen.lock();
         if seen.at.is_none_or(|at| at.elapsed() > FRESH) {
@@ -215,7 +218,7 @@ impl Account {
         Ok(seen.stores.clone())
     }
 
-    /// Ends the sessions and the login.
+    /// Closes all sessions and logs out.
     pub fn close(&self) {
         let _ = self.application.finalize();
     }
@@ -226,7 +229,7 @@ impl ServedStore {
         ServedStore { store, signing: Mutex::default(), keys: Mutex::default() }
     }
 
-    /// The key that signs requests with these credentials on this day. `None`: the store has no such credentials.
+    /// Returns the SigV4 signing key for an access key ID and a date, or `None` if the store has no such credentials.
     pub fn signing_key(
         &self,
         account: &Account,
@@ -257,7 +260,7 @@ impl ServedStore {
         Ok(Some(key))
     }
 
-    /// A key in the store's list, at most [`FRESH`] old. `None`: it is not in the list.
+    /// Looks up a key in the store's list, cached for at most [`CACHE_TTL`]. Returns `None` if it is not listed.
     pub fn key(&self, account: &Account, key_id: &str) -> Result<Option<Arc<ListedKey>>> {
         if let Some((at, key)) = self.keys.lock().get(key_id)
             && at.elapsed() < FRESH
@@ -273,12 +276,13 @@ impl ServedStore {
         Ok(found)
     }
 
-    /// Tells if each use of this key is recorded, as far as that is known.
+    /// Checks whether every use of this key is audited. Consults only the cache, so it returns false for an uncached
+    /// key.
     pub fn is_audited(&self, key_id: &str) -> bool {
         self.keys.lock().get(key_id).is_some_and(|(_, key)| key.is_audited)
     }
 
-    /// Looks a key up anew at its next use.
+    /// Removes a key from the cache, so that its next use looks it up again.
     pub fn forget(&self, key_id: &str) {
         self.keys.lock().remove(key_id);
     }

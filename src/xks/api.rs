@@ -1,4 +1,5 @@
-//! What KMS sends and gets, as the API's version 1 has it. Nothing here does any work.
+//! The request, response and error types of the XKS proxy API, version 1. This module only parses, validates and
+//! serialises.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -9,14 +10,14 @@ use strongroom_base::error::Error;
 use strongroom_crypto::Secret;
 use zeroize::Zeroize;
 
-/// The most bytes that are taken of a body, a plaintext and additional data. KMS sends up to 4,300 bytes of plaintext and
-/// 8,192 of additional data.
+/// Size limits in bytes for a request body and, below, for its fields. KMS sends up to 4,300 bytes of plaintext and
+/// 8,192 bytes of additional authenticated data.
 pub const LONGEST_BODY: usize = 128 << 10;
 const LONGEST_TEXT: usize = 64 << 10;
 const LONGEST_AAD: usize = 32 << 10;
 const LONGEST_METADATA: usize = 20;
 
-/// The errors of the API: name and HTTP status.
+/// The error types of the XKS API. Each has a name and an HTTP status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     Validation,
@@ -59,7 +60,7 @@ impl Kind {
     }
 }
 
-/// Why a request is refused. KMS shows the reason in its user's log, so it contains nothing of the request.
+/// An error response. KMS shows the reason in its user's log, so it must not contain any data from the request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Refusal {
     pub kind: Kind,
@@ -72,7 +73,7 @@ impl Kind {
     }
 }
 
-/// The proxy has no login at the token: KMS's user has another password, or is gone.
+/// The proxy is not logged in to the token, because its user's password changed or the user was deleted.
 pub const LOGGED_OUT: Refusal =
     Kind::Internal.because("the proxy cannot log in to its token; its log says what to do");
 
@@ -92,7 +93,8 @@ impl Refusal {
     }
 }
 
-/// A text of a request. It lies in the body, unless it has escapes; then it is wiped at the end.
+/// A string field of a request. It borrows from the body unless it contains JSON escapes, in which case the copy is
+/// zeroized on drop.
 #[derive(Debug)]
 pub struct Text<'a>(Cow<'a, str>);
 
@@ -140,7 +142,7 @@ struct Metadata<'a> {
     kms_key_arn: Option<Text<'a>>,
 }
 
-/// The body of any request. Each operation asks for its own fields; unknown ones are ignored.
+/// The body of any request. Each operation validates the fields that it needs; unknown fields are ignored.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Body<'a> {
@@ -156,7 +158,7 @@ pub struct Body<'a> {
     ciphertext_metadata: Option<Text<'a>>,
 }
 
-/// Who asks for what, for the logs.
+/// The request ID, KMS operation and AWS principal of a request, for logging.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Caller {
     pub request_id: String,
@@ -164,7 +166,7 @@ pub struct Caller {
     pub principal: Option<String>,
 }
 
-/// What is asked of a path.
+/// The XKS API operation that a URI path selects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Operation {
     Health,
@@ -201,7 +203,7 @@ pub struct Decryption {
 fn bytes(text: &str, most: usize) -> Result<Secret, Refusal> {
     const TOO_LONG: Refusal =
         Kind::UnsupportedOperation.because("a field is longer than this proxy supports");
-    // Before anything is decoded.
+    // Check the length before decoding.
     if text.len() > most.div_ceil(3) * 4 {
         return Err(TOO_LONG);
     }
@@ -219,12 +221,12 @@ fn needed<'t>(field: &'t Option<Text<'_>>, reason: &'static str) -> Result<&'t s
 
 impl<'a> Body<'a> {
     pub fn read(json: &'a [u8]) -> Result<Body<'a>, Refusal> {
-        // The parser's own words may quote the body.
+        // Discard the parser's error message, which may quote the body.
         serde_json::from_slice(json)
             .map_err(|_| Kind::Validation.because("the body is not the JSON that the API has"))
     }
 
-    /// Checks `requestMetadata`.
+    /// Validates `requestMetadata`, and returns the caller's details from it.
     pub fn caller(&self, operation: Operation) -> Result<Caller, Refusal> {
         let metadata =
             self.request_metadata.as_ref().ok_or(Kind::Validation.because("requestMetadata is missing"))?;
@@ -305,7 +307,7 @@ fn base64(bytes: &[u8]) -> String {
     STANDARD.encode(bytes)
 }
 
-/// The answer to an encryption.
+/// The response to an Encrypt request.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Encrypted {

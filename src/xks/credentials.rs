@@ -1,4 +1,5 @@
-//! Credentials by which KMS signs its requests, and the file in which it gets them.
+//! Generates the SigV4 credentials with which AWS KMS signs its requests, and the configuration file that passes them
+//! to KMS.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -24,7 +25,7 @@ impl Credentials {
         Ok(Credentials { access_key_id: id.iter().map(letter).collect(), secret: secret.as_bytes().into() })
     }
 
-    /// The contents of the file that the KMS console takes.
+    /// Returns the proxy configuration file to upload in the AWS KMS console.
     pub fn console_file(&self, uri_path: &str) -> Zeroizing<String> {
         Zeroizing::new(
             json!({

@@ -1,4 +1,4 @@
-//! Checks that the token does what KMS needs of it, and tells how the hosts of its cluster do.
+//! Health checks: tests that the token can encrypt and decrypt, and reports the status of the cluster's hosts to KMS.
 
 use crate::accounts::Account;
 use crate::store::View;
@@ -11,11 +11,11 @@ use strongroom_model::object::Value;
 use strongroom_token::Token;
 use strongroom_token::store::sync_lock::{self, Condition, Standing};
 
-/// The most hosts that an answer may list.
+/// The maximum number of hosts listed in a response.
 const MOST: usize = 10;
 const TEXT: &[u8] = b"health";
 
-/// Encrypts and decrypts with a key that is made for this alone.
+/// Runs a self-test: encrypts and decrypts with a temporary session key.
 fn tried(view: &View) -> Result<()> {
     let template = vec![
         (CKA_VALUE_LEN, Value::Ulong(32)),
@@ -31,7 +31,7 @@ fn tried(view: &View) -> Result<()> {
     if *opened? == *TEXT { Ok(()) } else { Err(Error::GeneralError) }
 }
 
-/// Fails if the token cannot be read, the user is not logged in, or a trial key does not work.
+/// Checks an account's health. Fails if the token cannot be read, the user is not logged in, or the self-test fails.
 pub fn check(account: &Account) -> Result<()> {
     account.with_view(|view| {
         view.stores()?;
@@ -39,7 +39,7 @@ pub fn check(account: &Account) -> Result<()> {
     })
 }
 
-/// This host's status if its own token works.
+/// Returns the health status of this host, given that its token works.
 fn own(condition: Option<&Condition>, in_cluster: bool) -> &'static str {
     let in_step =
         |condition: &Condition| condition.connected && !condition.returning && condition.reading.is_none();
@@ -54,7 +54,7 @@ fn of_standing(standing: Standing) -> &'static str {
     }
 }
 
-/// The answer to a question for health.
+/// Builds the response to a GetHealthStatus request.
 pub fn describe(account: &Account) -> Json {
     let works = check(account);
     if let Err(error) = works {
@@ -72,7 +72,7 @@ pub fn describe(account: &Account) -> Json {
     })
 }
 
-/// The hosts that have the token, this one first, with their status.
+/// Returns the name and status of each host that has the token, starting with this one.
 fn hosts(token: &Token, works: bool) -> Vec<(String, &'static str)> {
     let in_cluster = token.config().cluster.is_some();
     let condition = sync_lock::condition(token.path());

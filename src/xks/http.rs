@@ -1,4 +1,5 @@
-//! Connections of KMS: TLS, HTTP/1.1, and how long each may take. `request` answers.
+//! The proxy's HTTPS server: accepts connections from KMS, and handles TLS, HTTP/1.1 and timeouts. Complete requests
+//! are passed to `request`.
 
 use crate::accounts::Account;
 use crate::api::{Kind, LONGEST_BODY, Refusal};
@@ -27,18 +28,20 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::time::timeout;
 use zeroize::Zeroizing;
 
-/// The time for a TLS handshake, from there to the first signed request, and for a body.
+/// The timeout for each of: the TLS handshake, the wait for the first signed request, and reading a request body.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// The time from one request to the end of the next one's head. KMS keeps its connections.
+/// The maximum time from one request until the next request's headers are complete. KMS keeps its connections alive.
 const IDLE: Duration = Duration::from_secs(75);
-/// How long the answer to `/ping` counts.
+/// How long the result of the `/ping` health check is cached.
 const LOOK: Duration = Duration::from_secs(5);
-/// The most connections at once.
+/// The maximum number of concurrent connections.
 pub const CONNECTIONS: usize = 10_000;
 const LONGEST_HEAD: usize = 16 << 10;
-/// How many bytes a client may send in its TLS handshake, which may have a chain of RSA certificates.
+/// The maximum number of bytes that a client may send in its TLS handshake, which may include a chain of RSA
+/// certificates.
 const MAX_HANDSHAKE_BYTES: usize = 24 << 10;
-/// The most memory that a connection takes before a signed request: the signature covers the body, so that is read first.
+/// The maximum memory that a connection uses before its first signed request, in bytes. This includes a body, which
+/// must be read before the signature can be verified.
 pub const NEWCOMER_COST: usize = LONGEST_BODY + LONGEST_HEAD + (112 << 10);
 
 pub struct Proxy {
@@ -47,13 +50,13 @@ pub struct Proxy {
     pub journal: Journal,
     pub numbers: Numbers,
     newcomers: Arc<Newcomers>,
-    /// Requests that are being answered.
+    /// The number of requests in flight.
     under_way: AtomicUsize,
-    /// The service ends, so each connection ends with its next answer.
+    /// Set when shutdown begins: each connection closes after its next response.
     is_ending: AtomicBool,
-    /// Requests that come now are too late.
+    /// Set late in shutdown: new requests are no longer processed.
     is_over: AtomicBool,
-    /// When the tokens were looked at for `/ping`, and whether they worked.
+    /// The time and result of the last health check for `/ping`.
     seen: Mutex<Option<(Instant, bool)>>,
 }
 
@@ -66,7 +69,7 @@ fn answer(status: u16, body: Vec<u8>) -> Answer {
     answer
 }
 
-/// The answer to a request over a connection without the client certificate that is asked for.
+/// Builds the response for a connection that lacks a required client certificate.
 fn stranger() -> (Entry, Answer) {
     let refusal = Kind::AuthenticationFailed
         .because("the connection has no client certificate, and client_ca asks for one");
@@ -75,9 +78,9 @@ fn stranger() -> (Entry, Answer) {
     (Entry { refusal: Some(refusal), ..Entry::default() }, refused)
 }
 
-/// Reads a body. `None`: it stopped coming, and the connection is of no use any more.
+/// Reads a request body. Returns `None` after a timeout or a read error, which leaves the connection unusable.
 async fn read(mut body: Incoming) -> Option<Result<Zeroizing<Vec<u8>>, Refusal>> {
-    // Each part is copied at once. A part that is kept would keep its whole read buffer, even if it is one byte.
+    // Copy each chunk immediately. Keeping a chunk, even of one byte, would keep its whole read buffer alive.
     let copy = async {
         let announced = usize::try_from(body.size_hint().lower()).unwrap_or(LONGEST_BODY);
         let mut whole = Zeroizing::new(Vec::with_capacity(announced.min(LONGEST_BODY)));
@@ -100,7 +103,8 @@ impl Proxy {
         Proxy { accounts, tls, journal, numbers, newcomers, under_way, is_ending, is_over, seen }
     }
 
-    /// Ends busy connections with their next answer. Then waits for the requests that are being answered, and takes no more.
+    /// Shuts down gracefully: closes busy connections after their next response, stops processing new requests, and
+    /// waits up to about a second for those in flight.
     pub async fn finish(&self) {
         let moment = || tokio::time::sleep(Duration::from_millis(10));
         self.is_ending.store(true, Ordering::Relaxed);
@@ -114,7 +118,7 @@ impl Proxy {
         }
     }
 
-    /// Accepts connections for ever.
+    /// Runs the accept loop.
     pub async fn listen(self: Arc<Self>, listener: std::net::TcpListener, room: Arc<Semaphore>) {
         let listener = match TcpListener::from_std(listener) {
             Ok(listener) => listener,
@@ -123,7 +127,7 @@ impl Proxy {
         loop {
             let Ok(place) = Arc::clone(&room).acquire_owned().await else { return };
             let Ok((stream, client)) = listener.accept().await else {
-                // Usually no file descriptor is free; one may be soon.
+                // The usual cause is a lack of file descriptors, so wait and retry.
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 continue;
             };
@@ -138,7 +142,7 @@ impl Proxy {
     async fn converse(self: Arc<Self>, stream: TcpStream, client: SocketAddr, newcomer: Newcomer) {
         let _ = stream.set_nodelay(true);
         let stream = newcomers::Limited { stream, remaining: Some(MAX_HANDSHAKE_BYTES) };
-        // Scanners and load balancers that only connect are nothing to report.
+        // Failed handshakes are not logged, because port scanners and load balancers cause them routinely.
         let Some(Ok(mut stream)) = newcomer.within(PATIENCE, self.tls.acceptor().accept(stream)).await else {
             return;
         };
@@ -153,7 +157,7 @@ impl Proxy {
         let mut http = hyper::server::conn::http1::Builder::new();
         http.timer(TokioTimer::new()).header_read_timeout(IDLE).max_buf_size(LONGEST_HEAD);
         let mut served = pin!(http.serve_connection(TokioIo::new(stream), service));
-        // A client that left or was too slow can come again.
+        // Ignore errors: a client that disconnected or timed out can reconnect.
         tokio::select! {
             _ = served.as_mut() => return,
             first = newcomer.within(PATIENCE, signed.notified()) => {
@@ -166,7 +170,7 @@ impl Proxy {
         let _ = served.await;
     }
 
-    /// `client`: its address, and whether it may ask for more than the service's health.
+    /// Handles one HTTP request. `client` is the peer's address, and whether it may request more than `/ping`.
     async fn answer(
         self: &Arc<Self>,
         request: Request<Incoming>,
@@ -182,7 +186,8 @@ impl Proxy {
         self.under_way.fetch_add(1, Ordering::SeqCst);
         if self.is_over.load(Ordering::SeqCst) {
             self.under_way.fetch_sub(1, Ordering::SeqCst);
-            // The end of the process hangs up, and KMS asks again. An answer would be an error: the tokens are closed.
+            // Never respond: the tokens are closed, so the response would be an error. The connection closes when the
+            // process exits, and KMS retries.
             return std::future::pending().await;
         }
         let (mut entry, done) = match client.1 {
@@ -230,8 +235,8 @@ impl Proxy {
         (entry, done)
     }
 
-    /// What load balancers ask: whether the tokens of all users work. Looked at anew after [`LOOK`], because anybody may
-    /// ask.
+    /// The health check for load balancers: whether the token works for every user. The result is cached for
+    /// [`PING_CACHE_TTL`], because `/ping` needs no authentication.
     fn works(&self) -> bool {
         let mut seen = self.seen.lock();
         if seen.is_none_or(|(at, _)| at.elapsed() > LOOK) {

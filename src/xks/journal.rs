@@ -1,5 +1,6 @@
-//! A line for each request on standard output: who asked for what, and how it ended. Never what was encrypted.
-//! Anybody can send requests without a valid signature, so their lines are rate-limited.
+//! The access log: one JSON line per request on standard output, with the caller, the operation and the outcome. It
+//! never contains the data that was encrypted. Lines for requests without a valid signature are rate-limited, because
+//! anyone can send those.
 
 use crate::api::{Caller, Operation, Refusal};
 use parking_lot::Mutex;
@@ -8,18 +9,19 @@ use std::time::{Duration, SystemTime};
 use strongroom_base::text::escape_json;
 use strongroom_token::audit::time;
 
-/// Lines are written together this often. One at a time would cost more than an encryption.
+/// How often buffered lines are written. Writing each line separately would cost more than an encryption.
 const PAUSE: Duration = Duration::from_millis(100);
-/// The most bytes that wait. If standard output takes no more, lines are dropped and counted, and KMS is served.
+/// The maximum size of the buffer, in bytes. If standard output blocks, further lines are dropped and counted, so that
+/// requests are still served.
 const MOST: usize = 4 << 20;
 
-/// One request.
+/// The details of one request, for the access log and the metrics.
 #[derive(Default)]
 pub struct Entry {
     pub store: Option<String>,
     pub key: Option<String>,
     pub operation: Option<Operation>,
-    /// Its signature is right.
+    /// Whether the request's signature was verified successfully.
     pub is_signed: bool,
     pub caller: Caller,
     pub status: u16,
@@ -99,7 +101,7 @@ impl Journal {
         }
     }
 
-    /// Writes what waits.
+    /// Writes the buffered lines.
     pub fn write(&self) {
         let Waiting { lines, dropped } = std::mem::take(&mut *self.waiting.lock());
         let lines = String::from_utf8_lossy(&lines);
@@ -114,7 +116,7 @@ impl Journal {
         }
     }
 
-    /// Writes for ever.
+    /// Flushes the buffer periodically. Never returns.
     pub fn keep_writing(&self) {
         loop {
             std::thread::sleep(PAUSE);

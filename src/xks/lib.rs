@@ -1,7 +1,8 @@
-//! The external key store (XKS) proxy for AWS KMS, API version 1: KMS encrypts and decrypts with keys of the token.
+//! The external key store (XKS) proxy for AWS KMS, API version 1. It lets KMS encrypt and decrypt with keys in the
+//! token.
 //!
-//! A key store is a URI path prefix with its own credentials and keys. All of it is stored in the token ([`store`]), so every host
-//! of a cluster serves the same key stores. Start with [`http`].
+//! A key store is a URI path prefix with its own credentials and keys. All of it is stored in the token ([`store`]), so
+//! every host of a cluster serves the same key stores. The entry point is [`http`].
 #![forbid(unsafe_code)]
 
 pub mod accounts;

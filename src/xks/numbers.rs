@@ -1,4 +1,4 @@
-//! What a monitor sees of the requests: how many, for which keys and callers, how they ended, and how long they took.
+//! The proxy's Prometheus metrics: request counts by key, caller and outcome, and request latency.
 
 use crate::api::{Kind, Operation};
 use crate::journal::Entry;
@@ -12,11 +12,12 @@ use std::sync::Arc;
 use std::time::Duration;
 use strongroom_server::metrics_endpoint::Source;
 
-/// The most keys, and the most callers, that have numbers of their own. Further ones are counted together.
+/// The maximum number of distinct keys, and of distinct callers, used as label values. Further ones are aggregated as
+/// `other`.
 const MOST: usize = 1000;
 const OTHER: &str = "other";
 
-/// Seconds. KMS gives up after 0.25.
+/// The buckets of the latency histogram, in seconds. KMS times out after 0.25.
 const STEPS: [f64; 9] = [0.0001, 0.0002, 0.0005, 0.001, 0.005, 0.025, 0.1, 0.25, 1.0];
 
 type Label = (&'static str, String);
@@ -43,7 +44,7 @@ impl Default for Numbers {
     }
 }
 
-/// The name, as long as there are few.
+/// Returns `name` as a label value, or `other` if it is new and the cardinality limit has been reached.
 fn bounded(seen: &Mutex<BTreeSet<String>>, name: &str) -> String {
     let mut seen = seen.lock();
     if !seen.contains(name) {
@@ -60,7 +61,8 @@ impl Numbers {
         let store = ("store", entry.store.clone().unwrap_or_default());
         let operation = ("operation", entry.operation.map(Operation::name).unwrap_or_default().to_owned());
         let error = entry.refusal.map(|refusal| refusal.kind);
-        // Strangers could ask for any number of keys.
+        // Label only authenticated requests for existing keys. Otherwise anyone could create labels with made-up key
+        // IDs.
         let is_known = entry.is_signed && error != Some(Kind::KeyNotFound);
         let key = entry.key.as_ref().filter(|_| is_known).map(|key| bounded(&self.keys_seen, key));
         let key = ("key", key.unwrap_or_default());

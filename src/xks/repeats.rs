@@ -1,20 +1,24 @@
-//! Which signatures were accepted before, so that somebody who saw a request cannot use it again while its date is accepted.
+//! The replay cache: records accepted signatures, so that a captured request cannot be replayed while its timestamp is
+//! still valid.
 //!
-//! KMS dates its requests by the second. So two requests with the same content in one second have the same signature, and both
-//! count. They come at once. One that comes later is a repetition.
+//! KMS timestamps have a resolution of one second, so two identical requests in the same second have the same
+//! signature, and both must be accepted. Such duplicates arrive close together. One that arrives later is treated as a
+//! replay.
 
 use crate::signature::TOLERANCE;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, SystemTime};
 
-/// How long after the first request others with its signature count. KMS waits 250 ms for an answer.
+/// How long after a request others with the same signature are still accepted. KMS waits 250 ms for a response.
 const AT_ONCE: Duration = Duration::from_secs(5);
-/// The most signatures of one second that are kept. Repetitions of further requests count, until their date is too old. All that
-/// is kept takes some 80 MB at 10,000 requests a second, and 20 MB at KMS's usual 1,800.
+/// The maximum number of signatures stored per second. Requests beyond this are not recorded, so they can be replayed
+/// until their timestamp expires. The cache uses about 80 MB at 10,000 requests per second, and 20 MB at KMS's default
+/// of 1,800.
 const MOST: usize = 10_000;
 
-/// When the first request with a signature came, by the signature's first bytes, and by the second of the request's date.
+/// The time at which each signature was first seen, indexed by the request's timestamp in seconds and then by the
+/// signature's first 8 bytes.
 #[derive(Default)]
 pub struct Accepted(Mutex<BTreeMap<u64, HashMap<[u8; 8], u64>>>);
 
@@ -23,7 +27,8 @@ fn seconds(time: SystemTime) -> u64 {
 }
 
 impl Accepted {
-    /// Keeps the right signature of a request with this date, and tells if the first such request came some time before.
+    /// Records a verified signature, and returns true if it was first seen more than `DUPLICATE_WINDOW` ago. `date` is
+    /// the request's timestamp.
     pub fn is_repeated(&self, signature: &[u8], date: SystemTime, now: SystemTime) -> bool {
         let Some(beginning) = signature.first_chunk() else { return false };
         let now = seconds(now);

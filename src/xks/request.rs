@@ -1,5 +1,5 @@
-//! One request that came whole: finds the key store, checks the signature, and does what is asked. Nothing here waits for the
-//! network.
+//! Handles a fully received request: finds the key store, verifies the signature, and performs the operation. This
+//! module does no network I/O.
 
 use crate::accounts::{Account, ServedStore};
 use crate::api::{Body, Kind, Operation, Refusal};
@@ -22,7 +22,7 @@ const NO_PATH: Refusal = Kind::InvalidUriPath.because("no key store has this pat
 const REPEATED: Refusal = Kind::AuthenticationFailed.because("the request was accepted before");
 const TWO_STORES: Refusal = Kind::InvalidUriPath.because("two users have a key store with this path");
 
-/// A path of the API: the prefix, and what is asked of which key.
+/// A parsed URI path: the key store's prefix, the key ID and the operation.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Route {
     prefix: String,
@@ -54,15 +54,16 @@ pub struct Request {
     target: Result<Target, Refusal>,
 }
 
-/// What the path names.
+/// The key store and route that a request's path resolves to.
 struct Target {
-    /// The number of the account that serves the key store.
+    /// The index of the account that serves the key store.
     account: usize,
     store: Arc<ServedStore>,
     route: Route,
 }
 
-/// The key store with this prefix, after the number of its account. Nobody decides whose it is if two users have one.
+/// Finds the key store with this prefix, and returns its account's index and the store. Fails if two users have a store
+/// with the same prefix.
 fn find(accounts: &[Account], prefix: &str) -> Result<(usize, Arc<ServedStore>), Refusal> {
     let (mut failure, mut found) = (NO_PATH, None);
     for (number, account) in accounts.iter().enumerate() {
@@ -82,7 +83,7 @@ fn find(accounts: &[Account], prefix: &str) -> Result<(usize, Arc<ServedStore>),
 }
 
 impl Request {
-    /// A request that came whole, or whose body was refused. `route`: what its path says.
+    /// Creates a request from its headers and its body, or the error from reading the body. `route` is the parsed path.
     pub fn new(
         accounts: &[Account],
         route: Option<Route>,
@@ -97,13 +98,13 @@ impl Request {
         Request { head, body, target }
     }
 
-    /// Tells if the answer waits for the disk, because each use of the key is recorded.
+    /// Checks whether handling the request will block on a disk write, because every use of the key is audited.
     pub fn is_slow(&self) -> bool {
         let Ok(Target { store, route, .. }) = &self.target else { return false };
         route.key_id.as_ref().is_some_and(|key_id| store.is_audited(key_id))
     }
 
-    /// The answer, and what the journal gets.
+    /// Handles the request, and returns its access log entry and the response.
     pub fn answer(self, accounts: &[Account]) -> (Entry, Result<Vec<u8>, Refusal>) {
         let mut entry = Entry::default();
         let answered = self.respond(accounts, &mut entry);
@@ -116,7 +117,7 @@ impl Request {
         let account = &accounts[*account];
         entry.store = Some(store.store.name.clone());
         entry.operation = Some(route.operation);
-        // As long as a key id can be: anybody may ask for a longer one.
+        // Truncate to the maximum length of a key ID, because an unauthenticated client can send a longer one.
         entry.key = route.key_id.as_ref().map(|key_id| key_id.chars().take(128).collect());
         let body = self.body.as_ref().map_err(|refusal| *refusal)?;
         authorized(&self.head, account, store, body)?;
@@ -133,7 +134,7 @@ fn authorized(head: &Parts, account: &Account, store: &ServedStore, body: &[u8])
     if account.accepted.is_repeated(&claim.signature, claim.date, now) { Err(REPEATED) } else { Ok(()) }
 }
 
-/// Does what a signed request asks for.
+/// Performs the operation of an authenticated request.
 fn work(
     route: &Route,
     account: &Account,
@@ -147,7 +148,7 @@ fn work(
         return Err(Kind::Validation.because("Content-Type must be application/json"));
     }
     let body = Body::read(body)?;
-    // The specification has no ValidationException for GetHealthStatus. AWS's test client insists on it all the same.
+    // The specification defines no ValidationException for GetHealthStatus, but AWS's test client requires one.
     entry.caller = body.caller(route.operation)?;
     let Some(key_id) = &route.key_id else {
         return Ok(health::describe(account).to_string().into_bytes());
@@ -167,7 +168,7 @@ fn work(
         }
         _ => Ok(json!(asked.describe()?).to_string().into_bytes()),
     };
-    // The audit log names the request and who made it.
+    // Add the KMS request ID and the principal to the audit log entries.
     let caller = &entry.caller;
     let mut details = vec![("kms_request", caller.request_id.clone())];
     details.extend(caller.principal.clone().map(|principal| ("kms_principal", principal)));

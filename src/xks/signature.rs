@@ -1,4 +1,4 @@
-//! AWS Signature Version 4, seen from the side that checks it. Credentials are a key store's own and nothing of IAM.
+//! Verifies AWS Signature Version 4 (SigV4). The credentials belong to a key store, and are unrelated to IAM.
 
 use crate::api::{Kind, Refusal};
 use hyper::HeaderMap;
@@ -10,12 +10,12 @@ use strongroom_crypto::{Hash, Secret};
 
 const ALGORITHM: &str = "AWS4-HMAC-SHA256";
 const SERVICE: &str = "kms-xks-proxy";
-/// How far a request's date may be off.
+/// The maximum difference between a request's timestamp and the local clock.
 pub const TOLERANCE: Duration = Duration::from_secs(300);
 
 const REFUSED: Refusal = Kind::AuthenticationFailed.because("the signature or its credentials are wrong");
 
-/// What the headers of a request say about its signature.
+/// The signature fields parsed from a request's headers, not yet verified.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Claim<'a> {
     pub access_key_id: &'a str,
@@ -23,13 +23,13 @@ pub struct Claim<'a> {
     pub day: &'a str,
     region: &'a str,
     time: &'a str,
-    /// The moment that `time` says.
+    /// The parsed value of `time`.
     pub date: SystemTime,
     headers: &'a str,
     pub signature: Secret,
 }
 
-/// The time in `X-Amz-Date`: YYYYMMDDTHHMMSSZ.
+/// Parses an `X-Amz-Date` timestamp (YYYYMMDDTHHMMSSZ).
 fn moment(text: &str) -> Option<SystemTime> {
     if text.len() != 16 || !text.is_ascii() {
         return None;
@@ -42,7 +42,7 @@ fn moment(text: &str) -> Option<SystemTime> {
 }
 
 impl<'a> Claim<'a> {
-    /// Reads the headers. Fails unless they are for this region and for about now.
+    /// Parses the signature headers. Fails if the region differs or the timestamp is outside the allowed clock skew.
     pub fn read(headers: &'a HeaderMap, region: &str, now: SystemTime) -> Result<Claim<'a>, Refusal> {
         let claim = Claim::parse(headers).ok_or(REFUSED)?;
         if claim.region != region {
@@ -89,7 +89,7 @@ impl<'a> Claim<'a> {
         Some(Claim { access_key_id, day, region, time, date, headers, signature })
     }
 
-    /// Checks the signature of a POST without a query. `key`: see [`signing_key`].
+    /// Verifies the signature of a POST request without a query string. `key` comes from [`signing_key`].
     pub fn check(&self, key: &[u8], path: &str, headers: &HeaderMap, body: &[u8]) -> Result<(), Refusal> {
         let mut request = format!("POST\n{path}\n\n");
         for name in self.headers.split(';') {
@@ -123,12 +123,13 @@ impl<'a> Claim<'a> {
     }
 }
 
-/// Credentials that a key store does not have.
+/// Returns the error for an unknown access key ID, which is the same as for a wrong signature.
 pub fn unknown() -> Refusal {
     REFUSED
 }
 
-/// The key that signs the requests of one day, from the HMAC of that day under `AWS4` and the secret access key.
+/// Derives the SigV4 signing key. `date_key` is the HMAC of the date, keyed with `AWS4` followed by the secret access
+/// key.
 pub fn signing_key(of_day: &[u8], region: &str) -> Secret {
     let of_region = Secret::from(&Hmac::sha256(of_day, &[region.as_bytes()])[..]);
     let of_service = Secret::from(&Hmac::sha256(&of_region, &[SERVICE.as_bytes()])[..]);
@@ -141,7 +142,7 @@ mod tests {
 
     const PATH: &str = "/nile/kms/xks/v1/health";
 
-    /// Signed by an implementation of its own: Python's hmac and hashlib.
+    /// Computed independently with Python's hmac and hashlib.
     const SIGNATURE: &str = "735ad0095914283a1dbb8ce5501828ad75ab74d4133963a9ab1c00b023db7934";
 
     fn headers(region: &str, signature: &str) -> HeaderMap {

@@ -1,10 +1,11 @@
-//! Key stores as objects of the token. All of them are private and belong to one crypto user, whose hosts all have them.
+//! Persists XKS key stores as token objects. All of these objects are private, belong to one crypto user, and are
+//! replicated to every host of a cluster.
 //!
 //! | what | object | label | content |
 //! |---|---|---|---|
-//! | a store | data object, application [`STORE`] | its name | [`Settings`] as JSON |
+//! | a key store | data object, application [`STORE`] | its name | [`Settings`] as JSON |
 //! | a key in its list | data object, application [`KEY`] | `STORE/KEY_ID` | CKA_UNIQUE_ID of the key's first version |
-//! | credentials | HMAC key that cannot be read | `AWS KMS STORE ACCESSKEYID` | `AWS4` and the secret access key |
+//! | credentials | non-extractable HMAC key | `AWS KMS STORE ACCESSKEYID` | `AWS4` and the secret access key |
 
 use crate::credentials::Credentials;
 use cryptoki_sys::*;
@@ -21,29 +22,30 @@ use strongroom_model::token::Handle;
 use strongroom_token::session::Library;
 use strongroom_token::{Access, Login, Token};
 
-/// How many pairs of credentials a store has at most.
+/// The maximum number of valid credentials per key store.
 const VALID: usize = 2;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Store {
     pub name: String,
     pub settings: Settings,
-    /// The handle of its data object, or 0 for one that is not in the token yet.
+    /// The handle of the store's data object, or 0 if it has not been saved yet.
     pub object: Handle,
 }
 
 /// A key in a store's list.
 #[derive(Debug, PartialEq, Eq)]
 pub struct ListedKey {
-    /// Version and handle, newest first. All of them decrypt, also a pending one: earlier builds encrypted under it.
+    /// The number and handle of each version, newest first. All versions can decrypt, including a pending one, because
+    /// earlier builds encrypted with it.
     pub versions: Vec<(u32, Handle)>,
     /// The version that encrypts: see [`View::encrypting_version`].
     pub active: Option<(u32, Handle)>,
-    /// A version has CKA_STRONGROOM_AUDIT_USE: each use costs a durable write.
+    /// Whether any version has CKA_STRONGROOM_AUDIT_USE, in which case each use costs a durable write.
     pub is_audited: bool,
 }
 
-/// The token as one user sees it.
+/// Access to the token through one logged-in user's session.
 pub struct View {
     pub library: &'static Library,
     pub token: &'static Token,
@@ -78,7 +80,8 @@ impl View {
         self.token.find(self.access(), &template)
     }
 
-    /// Objects that the user made. Anybody can show, share or give others of the same name.
+    /// Finds matching objects that this user created. Others are ignored, because any user can publish, share or
+    /// transfer an object with the same label.
     fn own(&self, class: u64, terms: &[(u64, Value)]) -> Result<Vec<Handle>> {
         let mut own = Vec::new();
         for object in self.find(class, terms)? {
@@ -93,7 +96,7 @@ impl View {
         self.token.attributes(self.access(), object, kinds)
     }
 
-    /// The user's key stores by name. One whose settings make no sense is named in the log and left out.
+    /// Returns the user's key stores, sorted by name. A store with malformed settings is logged and skipped.
     pub fn stores(&self) -> Result<Vec<Store>> {
         let mut stores = Vec::new();
         for object in self.own(CKO_DATA, &[text(CKA_APPLICATION, STORE)])? {
@@ -108,7 +111,7 @@ impl View {
         Ok(stores)
     }
 
-    /// Stores a store's settings.
+    /// Saves a key store's settings, creating its data object if necessary.
     fn save(&self, store: &mut Store) -> Result<()> {
         let content = serde_json::to_vec(&store.settings).map_err(|_| Error::GeneralError)?;
         if store.object == 0 {
@@ -119,7 +122,7 @@ impl View {
         self.token.modify(self.access(), store.object, vec![(CKA_VALUE, Value::Bytes(content))])
     }
 
-    /// Adds the newest credentials, and ends all but the ones before.
+    /// Adds new credentials, and revokes all older ones except the most recent.
     pub fn add_credentials(&self, store: &mut Store, made: &Credentials) -> Result<()> {
         let template = vec![
             (CKA_CLASS, Value::Ulong(CKO_SECRET_KEY)),
@@ -138,11 +141,11 @@ impl View {
         self.keep_credentials(store, VALID)
     }
 
-    /// Ends all credentials but the newest ones.
+    /// Keeps the newest `count` credentials, and revokes the rest.
     pub fn keep_credentials(&self, store: &mut Store, most: usize) -> Result<()> {
         let kept = most.min(store.settings.credentials.len());
         let ended = store.settings.credentials.split_off(kept);
-        // First the list: credentials that are in it and not in the token would be an error.
+        // Update the list first, so that it never refers to credentials whose key has been destroyed.
         self.save(store)?;
         ended.iter().try_for_each(|id| self.end_credentials(&store.name, id))
     }
@@ -155,7 +158,7 @@ impl View {
         if objects.is_empty() { Ok(()) } else { self.token.destroy_all(self.access(), objects) }
     }
 
-    /// The HMAC keys of these credentials: one, unless something is wrong.
+    /// Returns the HMAC keys for an access key ID. Normally there is exactly one.
     pub fn credentials(&self, store: &str, access_key_id: &str) -> Result<Vec<Handle>> {
         self.own(CKO_SECRET_KEY, &[text(CKA_LABEL, &label_of_credentials(store, access_key_id))])
     }
@@ -176,12 +179,14 @@ impl View {
         Ok(keys)
     }
 
-    /// A key in a store's list with all its versions. `None`: it is not in the list. No versions: the key is deleted.
+    /// Looks up a key in a store's list, with all its versions. Returns `None` if it is not listed. If the key was
+    /// deleted, the result has no versions.
     pub fn listed(&self, store: &Store, key_id: &str) -> Result<Option<ListedKey>> {
         let Some(entry) = self.entries(store, key_id)?.first().copied() else { return Ok(None) };
         let first = string(self.attributes(entry, &[CKA_VALUE])?.first());
         let mut found = self.find(CKO_SECRET_KEY, &[text(CKA_STRONGROOM_SERIES, &first)])?;
-        // The first version is in no series before its first rotation, nor when it comes back from a backup of that time.
+        // The first version has no series attribute until its first rotation, or if it was restored from a backup made
+        // before that.
         let alone = self.find(CKO_SECRET_KEY, &[text(CKA_UNIQUE_ID, &first)])?;
         found.extend(alone.into_iter().filter(|first| !found.contains(first)).collect::<Vec<_>>());
         let mut key = ListedKey { versions: Vec::new(), active: None, is_audited: false };
@@ -198,9 +203,9 @@ impl View {
         Ok(Some(key))
     }
 
-    /// The active one of a key's versions, which are given newest first. Without one, the newest retired version, whose
-    /// attributes decide what it still does. Never a pending version: deleting it cancels the rotation, and would lose
-    /// what it encrypted.
+    /// Selects the version to encrypt with from `versions`, which are ordered newest first. This is the active version
+    /// or, if there is none, the newest retired one, whose attributes determine what it may still do. It is never a
+    /// pending version: cancelling the rotation deletes that version, which would make its ciphertexts undecryptable.
     pub fn encrypting_version(&self, versions: impl Iterator<Item = Handle>) -> Result<Option<Handle>> {
         let mut newest_retired = None;
         for version in versions {
@@ -213,7 +218,7 @@ impl View {
         Ok(newest_retired)
     }
 
-    /// Adds a key to a store's list, and returns its id.
+    /// Adds a key to a store's list, and returns the unique ID of its first version.
     pub fn add_key(&self, store: &Store, key_id: &str, key: Handle) -> Result<String> {
         let ids = self.attributes(key, &[CKA_STRONGROOM_SERIES, CKA_UNIQUE_ID])?;
         let series = string(ids.first());
@@ -223,19 +228,19 @@ impl View {
         Ok(first)
     }
 
-    /// Takes a key out of a store's list. False if it is not there.
+    /// Removes a key from a store's list. Returns false if it was not listed.
     pub fn remove_key(&self, store: &Store, key_id: &str) -> Result<bool> {
         let entries = self.entries(store, key_id)?;
         self.destroy(&entries)?;
         Ok(!entries.is_empty())
     }
 
-    /// Makes an AES key.
+    /// Generates an AES key.
     pub fn make_key(&self, template: Template) -> Result<Handle> {
         self.library.generate_key(self.session, mechanism::find(CKM_AES_KEY_GEN)?, Params::None, template)
     }
 
-    /// The one secret key with this id or label.
+    /// Finds a secret key by unique ID or label. Fails unless exactly one matches.
     pub fn secret_key(&self, name: &str) -> std::result::Result<Handle, Problem> {
         let mut found = self.find(CKO_SECRET_KEY, &[text(CKA_UNIQUE_ID, name)])?;
         if found.is_empty() {

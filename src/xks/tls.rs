@@ -1,4 +1,5 @@
-//! TLS: the server's certificate, which is read again when its file changes, and the names of clients.
+//! The proxy's TLS configuration: reloads the server certificate when its file changes, and checks the names in client
+//! certificates.
 
 use parking_lot::Mutex;
 use std::path::{Path, PathBuf};
@@ -20,10 +21,10 @@ use tokio_rustls::rustls::{
 use x509_parser::extensions::GeneralName;
 use x509_parser::parse_x509_certificate;
 
-/// How often the files are looked at.
+/// The minimum interval between checks for changed certificate files.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// The files of the configuration.
+/// The configured certificate and key files, and the allowed client names.
 struct Files {
     certificate: PathBuf,
     private_key: PathBuf,
@@ -33,7 +34,7 @@ struct Files {
 
 struct Current {
     looked: Instant,
-    /// When each file was changed last.
+    /// The modification time of each file.
     changed: Vec<Option<SystemTime>>,
     acceptor: TlsAcceptor,
 }
@@ -89,7 +90,8 @@ impl Files {
         for certificate in certificates(path)? {
             roots.add(certificate).map_err(|error| unusable(path, error))?;
         }
-        // Load balancers have no certificate, and ask whether the service works: `http` answers them nothing else.
+        // Allow connections without a certificate, for the health checks of load balancers. `http` serves them only
+        // `/ping`.
         let inner =
             WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).allow_unauthenticated();
         let inner = inner.build().map_err(|error| unusable(path, error))?;
@@ -112,12 +114,13 @@ impl Tls {
         Ok(Tls { files, current: Mutex::new(current) })
     }
 
-    /// Whether this client may ask for more than the service's health: it showed a certificate, or needs none.
+    /// Checks whether a client may request more than `/ping`: it presented a certificate, or none is required.
     pub fn is_known(&self, client: &ServerConnection) -> bool {
         self.files.client_ca.is_none() || client.peer_certificates().is_some()
     }
 
-    /// For the next connection. Files that cannot be used are named in the log, and the ones before stay.
+    /// Returns the acceptor for the next connection, reloading the files if they changed. If they are invalid, logs a
+    /// warning and keeps the previous configuration.
     pub fn acceptor(&self) -> TlsAcceptor {
         let mut current = self.current.lock();
         if current.looked.elapsed() > LOOK {
@@ -140,14 +143,14 @@ impl Tls {
     }
 }
 
-/// Accepts certificates of the right CA with one of these names alone.
+/// A client certificate verifier that requires one of the allowed names in addition to a trusted CA.
 #[derive(Debug)]
 struct Named {
     inner: Arc<dyn ClientCertVerifier>,
     names: Vec<String>,
 }
 
-/// Tells if a certificate is for one of these names: the CN of its subject, or a DNS name.
+/// Checks whether a certificate has one of these names as its subject CN or as a DNS subject alternative name.
 fn is_for(certificate: &[u8], names: &[String]) -> bool {
     let Ok((_, certificate)) = parse_x509_certificate(certificate) else { return false };
     let is_right = |found: &str| names.iter().any(|name| name == found);

@@ -1,7 +1,7 @@
-//! Encryption and decryption by keys of the token, and their descriptions.
+//! The XKS key operations Encrypt, Decrypt and GetKeyMetadata, performed with keys in the token.
 //!
-//! AES-GCM authenticates `length of the AAD (2 bytes) | AAD | length of the metadata (1 byte) | metadata`. The metadata is
-//! the key's version in 4 bytes, and absent for version 1.
+//! AES-GCM authenticates `length of the AAD (2 bytes) | AAD | length of the metadata (1 byte) | metadata`. The metadata
+//! is the key's version in 4 bytes, and is empty for version 1.
 
 use crate::accounts::{Account, ServedStore};
 use crate::api::{Decryption, Encrypted, Encryption, Kind, LOGGED_OUT, Refusal};
@@ -18,7 +18,8 @@ use strongroom_model::{Purpose, key_state};
 use strongroom_token::session::{Library, Output};
 
 const TAG: usize = 16;
-/// Random IVs of 16 bytes do not repeat, however many a key has. With 12 bytes it would have to be rotated after 2^32.
+/// The IV length in bytes. With 16 random bytes, collisions are negligible. With 12, a key would have to be rotated
+/// after 2^32 encryptions.
 const IV: usize = 16;
 
 const UNKNOWN: Refusal = Kind::KeyNotFound.because("this key store has no such key");
@@ -28,7 +29,7 @@ const FOREIGN: Refusal = Kind::InvalidCiphertext.because("ciphertextMetadata is 
 const ONLY_PENDING: Refusal = Kind::InvalidState.because("this user has only a pending version of the key");
 const NO_GCM: Refusal = Kind::InvalidKeyUsage.because("the key's CKA_ALLOWED_MECHANISMS lack AES-GCM");
 
-/// A key of a store, as a request names it.
+/// The key that a request refers to, with its key store and account.
 pub struct Asked<'a> {
     pub account: &'a Account,
     pub store: &'a ServedStore,
@@ -45,7 +46,7 @@ fn framed(aad: &[u8], length: usize, metadata: &[u8]) -> Vec<u8> {
     [&(length as u16).to_be_bytes()[..], aad, &[metadata.len() as u8], metadata].concat()
 }
 
-/// The metadata of a ciphertext by this version of a key.
+/// Returns the ciphertext metadata that identifies a key version.
 fn metadata_of(version: u32) -> Vec<u8> {
     if version == 1 { Vec::new() } else { version.to_be_bytes().to_vec() }
 }
@@ -62,7 +63,7 @@ pub fn encrypt(
     plaintext: &[u8],
     aad: Vec<u8>,
 ) -> Result<(Vec<u8>, Vec<u8>)> {
-    // A slot with `token_ivs` makes the IV in place of 12 zeros, and takes no other in the approved mode.
+    // A slot with `token_ivs` replaces 12 zero bytes with a generated IV. In approved mode it accepts no other IV.
     let mut params = gcm(&[0; 12], aad);
     let iv = match library.make_iv(session, &mut params)? {
         Some(made) => made.to_vec(),
@@ -110,8 +111,8 @@ impl<'a> Asked<'a> {
         if key.versions.is_empty() { Err(DELETED) } else { Ok(Asked { account, store, key_id, key }) }
     }
 
-    /// Runs `work` with a key of a store. If the key was rotated since it was looked up, or the login ended, it is looked up
-    /// again: no request fails because of a rotation.
+    /// Runs `f` with a key of a store. If that fails because the key was rotated since it was cached, or because the
+    /// login ended, looks the key up again and retries, so that a rotation never fails a request.
     pub fn run<T>(
         account: &'a Account,
         store: &'a ServedStore,
@@ -138,12 +139,12 @@ impl<'a> Asked<'a> {
         self.account.with_view(|view| view.token.attributes(view.access(), key, kinds))
     }
 
-    /// What KMS gets for an error by this version of the key.
+    /// Maps a token error from using `key` to an XKS error.
     fn refusal(&self, key: Handle, error: Error) -> Refusal {
-        // The next request looks again: the key may have changed since.
+        // Invalidate the cache, because the key may have changed.
         self.store.forget(self.key_id);
         match error {
-            // Nobody sees the keys of a user who is logged out.
+            // After a logout, the handles of the user's keys are invalid.
             Error::KeyHandleInvalid | Error::ObjectHandleInvalid if self.account.is_logged_out() => {
                 LOGGED_OUT
             }
@@ -179,7 +180,7 @@ impl<'a> Asked<'a> {
             return Ok(Encrypted::new(ciphertext, &iv, tag, &metadata, None));
         }
         let value = Hash::Sha256.digest(&[aad, &metadata, &iv, ciphertext, tag].concat());
-        // What is answered must open. So it is decrypted after the value was computed.
+        // The integrity value guarantees that the ciphertext is decryptable, so test that after computing it.
         let opened =
             self.account.with_session(|session| decrypt(library, session, key, &sealed, &iv, framed));
         if opened.map_err(|error| self.refusal(key, error))? != request.plaintext {
@@ -195,7 +196,8 @@ impl<'a> Asked<'a> {
             _ => Err(FOREIGN),
         };
         match opened {
-            // AWS's sample proxy adds what its settings say (`ciphertext_metadata_b64`), and knows one version of a key.
+            // AWS's sample proxy adds fixed metadata from its settings (`ciphertext_metadata_b64`), and has only one
+            // version of each key.
             Err(refusal)
                 if refusal.kind == Kind::InvalidCiphertext
                     && self.store.store.settings.opens_sample_proxy =>
@@ -209,7 +211,7 @@ impl<'a> Asked<'a> {
 
     /// Decrypts with this version of the key.
     fn decrypt_as(&self, version: u32, request: &Decryption) -> std::result::Result<Secret, Refusal> {
-        // Two hosts that rotated the key at once made two versions of one number.
+        // If two hosts rotated the key concurrently, two versions have the same number. Try each.
         let mut found = self.key.versions.iter().filter(|(number, _)| *number == version);
         let first = found.next().ok_or(NO_VERSION)?.1;
         let opened = self.decrypt_with(first, request);
@@ -229,14 +231,15 @@ impl<'a> Asked<'a> {
         let given = aad.unwrap_or_default();
         let mut opened = open(framed(given, given.len(), &request.metadata));
         if opened == Err(Error::EncryptedDataInvalid) && self.store.store.settings.opens_sample_proxy {
-            // AWS's sample proxy authenticates SHA-256 of the AAD, beside the length of the AAD itself.
+            // AWS's sample proxy authenticates the SHA-256 hash of the AAD, together with the length of the original
+            // AAD.
             let digest = aad.map(|aad| Hash::Sha256.digest(aad)).unwrap_or_default();
             opened = open(framed(&digest, given.len(), &request.metadata));
         }
         opened.map_err(|error| self.refusal(key, error))
     }
 
-    /// The answer to a question for metadata.
+    /// Builds the response to a GetKeyMetadata request.
     pub fn describe(&self) -> std::result::Result<Json, Refusal> {
         const USES: [(u64, &str); 7] = [
             (CKA_ENCRYPT, "ENCRYPT"),

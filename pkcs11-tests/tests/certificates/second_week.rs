@@ -1,8 +1,9 @@
-//! What follows the first certificate: labels, renewals of a CA, chains, and mistakes in `--out` and `--subject`.
+//! Tests of certificate management after the first issuance: labels, CA renewal, chains, and invalid `--out` and
+//! `--subject` arguments.
 
 use super::{Vault, text};
 
-/// A token with the keys `root`, `issuing` and `web`, and the root's certificate.
+/// Creates a token with the keys `root`, `issuing` and `web`, and a self-signed root certificate.
 fn with_root() -> Vault {
     let vault = Vault::new();
     vault.plays(
@@ -13,7 +14,8 @@ fn with_root() -> Vault {
     vault
 }
 
-/// [`with_root`], an issuing CA for 20 days, and a later self-signed certificate of that CA.
+/// Like [`with_root`], plus two certificates for the issuing CA: one from the root for 20 days, and a self-signed one
+/// that expires later.
 fn with_two_certificates_of_the_issuing_ca() -> Vault {
     let vault = with_root();
     vault.plays(
@@ -71,7 +73,8 @@ fn a_certificate_with_the_default_subject_has_the_label_of_its_key() {
     };
     assert_eq!(issue("--host a.example"), ["Root", "web"]);
     vault.said(&["certificate", "delete", "web"]);
-    // Each replaces the one before, beginning with the subject that earlier versions gave every request.
+    // Each certificate replaces the previous one. The first has the subject that earlier versions used for every
+    // request.
     for options in ["", "--host a.example", "--host b.example"] {
         assert_eq!(issue(options), ["Root", "web"], "{options}");
     }
@@ -134,7 +137,7 @@ fn a_ca_certificate_expires_although_another_issuer_certified_its_key() {
 #[test]
 fn a_chain_goes_on_to_the_root_past_a_self_signed_certificate() {
     let vault = with_two_certificates_of_the_issuing_ca();
-    // The issuing CA also certifies the root, which must not lead the chain back.
+    // The issuing CA also cross-signs the root, which must not cause a loop in the chain.
     vault.plays(
         "strongroom certificate request web --host a.example --out web.csr
          strongroom certificate sign issuing web.csr --days 10 --out web.pem
