@@ -1,10 +1,14 @@
 //! The state shared by commands: global options, configuration, the library, sessions and the logged-in user.
 
-#[cfg_attr(windows, path = "windows/context.rs")]
+#[cfg(unix)]
 mod near;
+#[cfg(windows)]
+mod windows;
 
 #[cfg(unix)]
 pub use near::{Person, unusable};
+#[cfg(windows)]
+use windows as near;
 
 use crate::identity::{self, Identity};
 use crate::ignored;

@@ -1,6 +1,6 @@
 //! `strongroom windows`: what Windows' programs need to find keys of the token.
 //!
-//! `calls` has the calls into Windows. `context`, `serve` and `system` stand in for Linux's files, which name them by `#[path]`.
+//! `calls` has the calls into Windows. `serve` and `system` replace the Linux modules of the same names.
 
 mod access;
 pub mod calls;
