@@ -4,7 +4,7 @@
 //! | file | what it is for |
 //! |---|---|
 //! | `table` | the functions that Windows calls: flags and handles in, results out |
-//! | `memory`, `system` | the caller's memory; the heap and what else is asked of Windows |
+//! | `memory`, `system` | the caller's memory; what is asked of Windows |
 //! | `handles` | what programs have open |
 //! | `properties` | what they read and set |
 //! | `key`, `algorithm`, `padding` | a key and its operations, its kind and public half, and how it signs or decrypts |

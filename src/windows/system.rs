@@ -1,9 +1,8 @@
-//! What the provider asks of Windows, and its heap.
+//! What the provider asks of Windows.
 #![allow(unsafe_code)]
 
 use crate::Result;
 use crate::memory::{text, wide};
-use std::alloc::{GlobalAlloc, Layout, System};
 use std::os::windows::ffi::OsStrExt;
 use std::path::Path;
 use std::ptr::{null, null_mut};
@@ -20,29 +19,6 @@ use windows_sys::Win32::System::LibraryLoader::{
 };
 use windows_sys::core::BOOL;
 use zeroize::Zeroize;
-
-/// Wipes what it takes back: passwords, plaintexts and the client's key pass through many buffers.
-struct Wiping;
-
-#[global_allocator]
-static HEAP: Wiping = Wiping;
-
-// SAFETY: all blocks are the system's, and a block is written only before it is given back.
-unsafe impl GlobalAlloc for Wiping {
-    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        // SAFETY: passed on.
-        unsafe { System.alloc(layout) }
-    }
-
-    unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
-        // SAFETY: the block has this size, and nobody uses it any more.
-        unsafe {
-            block.write_bytes(0, layout.size());
-            // Otherwise the compiler leaves out a write to memory that is freed.
-            System.dealloc(std::hint::black_box(block), layout);
-        }
-    }
-}
 
 /// Keeps the provider in its process for good. Programs load and free it for each signature, and its connections stay.
 pub fn stay_loaded() {
