@@ -1,8 +1,8 @@
 //! The kinds of keys, and their public halves in the forms of Windows and of the token.
 
 use crate::Result;
-use crate::fields::{Template, Value};
 use cryptoki_sys::*;
+use strongroom_model::object::{Template, Value};
 use windows_sys::Win32::Foundation::{NTE_BAD_TYPE, NTE_NOT_SUPPORTED};
 use windows_sys::Win32::Security::Cryptography::*;
 
@@ -78,10 +78,10 @@ impl Algorithm {
     }
 
     /// The mechanism that makes a pair of so many bits, and what its public template needs.
-    pub fn generation(&self, bits: u32) -> (&'static str, (u64, Value)) {
+    pub fn generation(&self, bits: u32) -> (u64, (u64, Value)) {
         match self.is_rsa() {
-            true => ("CKM_RSA_PKCS_KEY_PAIR_GEN", (CKA_MODULUS_BITS, Value::Number(bits.into()))),
-            false => ("CKM_EC_KEY_PAIR_GEN", (CKA_EC_PARAMS, Value::Bytes(self.curve.1.to_vec()))),
+            true => (CKM_RSA_PKCS_KEY_PAIR_GEN, (CKA_MODULUS_BITS, Value::Ulong(bits.into()))),
+            false => (CKM_EC_KEY_PAIR_GEN, (CKA_EC_PARAMS, Value::Bytes(self.curve.1.to_vec()))),
         }
     }
 }
@@ -155,13 +155,13 @@ impl PublicKey {
     pub fn template(&self) -> Template {
         let ([first, second], bytes) = (&self.parts, |bytes: &[u8]| Value::Bytes(bytes.to_vec()));
         let mut template = vec![
-            (CKA_CLASS, Value::Number(CKO_PUBLIC_KEY)),
-            (CKA_KEY_TYPE, Value::Number(self.algorithm.key_type())),
-            (CKA_VERIFY, Value::Flag(true)),
+            (CKA_CLASS, Value::Ulong(CKO_PUBLIC_KEY)),
+            (CKA_KEY_TYPE, Value::Ulong(self.algorithm.key_type())),
+            (CKA_VERIFY, Value::Bool(true)),
         ];
         if self.algorithm.is_rsa() {
             let numbers = [(CKA_PUBLIC_EXPONENT, bytes(first)), (CKA_MODULUS, bytes(second))];
-            template.extend(numbers.into_iter().chain([(CKA_ENCRYPT, Value::Flag(true))]));
+            template.extend(numbers.into_iter().chain([(CKA_ENCRYPT, Value::Bool(true))]));
         } else {
             let point = [&[4][..], first, second].concat();
             template.extend([(CKA_EC_PARAMS, bytes(self.algorithm.curve.1)), (CKA_EC_POINT, bytes(&point))]);

@@ -1,7 +1,6 @@
 //! A key that a program has open: a pair of the token, by its CKA_UNIQUE_ID or its label, or one that is still to be made.
 
 use crate::algorithm::{Algorithm, PublicKey};
-use crate::fields::{Answers, Template, Value, Variant, Word};
 use crate::padding::Work;
 use crate::token::{Repeat, Token};
 use crate::{Result, system};
@@ -9,7 +8,10 @@ use cryptoki_sys::*;
 use std::sync::{Arc, Mutex};
 use strongroom_base::error::{self, Error};
 use strongroom_base::lock::locked;
-use strongroom_client::admin::Connection;
+use strongroom_client::admin::{Calls, Connection};
+use strongroom_model::object::{Template, Value};
+use strongroom_model::token::Answers;
+use strongroom_model::{Purpose, mechanism};
 use windows_sys::Win32::Foundation::*;
 use windows_sys::Win32::Security::Cryptography::*;
 
@@ -73,7 +75,7 @@ struct Attributes(Answers);
 
 impl Attributes {
     fn read(session: &Connection, key: u64, count: usize) -> error::Result<Attributes> {
-        session.ask("attributes", &[("object", &key), ("kinds", &READ[..count].to_vec())]).map(Attributes)
+        session.attributes(key, READ[..count].to_vec()).map(Attributes)
     }
 
     fn value(&self, kind: u64) -> Option<&Value> {
@@ -89,11 +91,11 @@ impl Attributes {
     }
 
     fn flag(&self, kind: u64) -> bool {
-        matches!(self.value(kind), Some(Value::Flag(true)))
+        matches!(self.value(kind), Some(Value::Bool(true)))
     }
 
     fn algorithm(&self) -> Option<&'static Algorithm> {
-        let Some(Value::Number(key_type)) = self.value(CKA_KEY_TYPE) else { return None };
+        let Some(Value::Ulong(key_type)) = self.value(CKA_KEY_TYPE) else { return None };
         Algorithm::of(*key_type, self.bytes(CKA_EC_PARAMS))
     }
 }
@@ -104,9 +106,9 @@ fn find(token: &Token, session: &Connection, term: Option<(u64, &[u8])>) -> erro
 }
 
 fn find_in_class(session: &Connection, class: u64, term: Option<(u64, &[u8])>) -> error::Result<Vec<u64>> {
-    let mut template = vec![(CKA_CLASS, Value::Number(class)), (CKA_TOKEN, Value::Flag(true))];
+    let mut template = vec![(CKA_CLASS, Value::Ulong(class)), (CKA_TOKEN, Value::Bool(true))];
     template.extend(term.map(|(kind, value)| (kind, Value::Bytes(value.into()))));
-    session.ask("find", &[("template", &template)])
+    session.find(template)
 }
 
 /// The key with this CKA_UNIQUE_ID, else the one with this label. The id comes first, so that no label can take over a
@@ -185,40 +187,41 @@ impl Pair {
     }
 
     /// Signs or decrypts.
-    pub fn use_private(&self, purpose: &'static str, work: &Work) -> Result<Vec<u8>> {
+    pub fn use_private(&self, purpose: Purpose, work: &Work) -> Result<Vec<u8>> {
         needs_pin(&self.token)?;
         self.token.run(Repeat::Freely, |session| {
             start(session, purpose, work, self.handle)?;
             if self.asks_password {
                 self.token.confirm(session)?;
             }
-            whole(session, purpose, work)
+            session.one_shot(purpose, work.data.clone())
         })
     }
 
     pub fn encrypt(&self, work: &Work) -> Result<Vec<u8>> {
-        self.use_public("encrypt", work, |session| whole(session, "encrypt", work))
+        self.use_public(Purpose::Encrypt, work, |session| {
+            session.one_shot(Purpose::Encrypt, work.data.clone())
+        })
     }
 
     pub fn verify(&self, work: &Work, signature: Vec<u8>) -> Result<()> {
-        self.use_public("verify", work, |session| {
-            session.ask("verify_whole", &[("data", &work.data), ("signature", &signature)])
+        self.use_public(Purpose::Verify, work, |session| {
+            session.verify_whole(work.data.clone(), signature.clone())
         })
     }
 
     /// A private key need not have its public half on the token, so the session gets one for the moment.
     fn use_public<T>(
         &self,
-        purpose: &'static str,
+        purpose: Purpose,
         work: &Work,
         end: impl Fn(&Connection) -> error::Result<T>,
     ) -> Result<T> {
         self.token.run(Repeat::Freely, |session| {
-            let (objects, absent) = (vec![self.public.template()], Vec::<Template>::new());
-            let made: Vec<u64> = session.ask("create", &[("objects", &objects), ("absent", &absent)])?;
+            let made = session.create(vec![self.public.template()], Vec::new())?.unwrap_or_default();
             let key = *made.first().ok_or(Error::GeneralError)?;
             let done = start(session, purpose, work, key).and_then(|()| end(session));
-            session.ask::<()>("destroy", &[("objects", &made)]).and(done)
+            session.destroy(made).and(done)
         })
     }
 
@@ -235,26 +238,17 @@ fn needs_pin(token: &Token) -> Result<()> {
     if token.has_pin() { Ok(()) } else { Err(NTE_SILENT_CONTEXT) }
 }
 
-fn start(session: &Connection, purpose: &'static str, work: &Work, key: u64) -> error::Result<()> {
-    let (purpose, Work { mechanism, parameters, .. }) = (Variant::plain(purpose), work);
-    let begun = session.ask(
-        "start",
-        &[("purpose", &purpose), ("mechanism", mechanism), ("params", parameters), ("key", &key)],
-    );
-    begun.map(|_: Option<Vec<u8>>| ())
-}
-
-fn whole(session: &Connection, purpose: &'static str, work: &Work) -> error::Result<Vec<u8>> {
-    session.ask("one_shot", &[("purpose", &Variant::plain(purpose)), ("data", &work.data)])
+fn start(session: &Connection, purpose: Purpose, work: &Work, key: u64) -> error::Result<()> {
+    session.start(purpose, mechanism::find(work.mechanism)?, work.parameters.clone(), Some(key)).map(drop)
 }
 
 fn delete(token: &Token, key: u64) -> Result<()> {
     token.run(Repeat::Freely, |session| {
-        let mut all: Vec<u64> = session.ask("meant_versions", &[("key", &key)])?;
+        let mut all = session.meant_versions(key)?;
         for version in all.clone() {
-            all.extend(session.ask::<Vec<u64>>("public_halves", &[("key", &version)])?);
+            all.extend(session.public_halves(version)?);
         }
-        session.ask("destroy", &[("objects", &all)])
+        session.destroy(all)
     })
 }
 
@@ -285,22 +279,19 @@ impl Draft {
         let token = self.token()?;
         needs_pin(token)?;
         let namesakes = self.namesakes(name)?;
-        let (mechanism, size) = self.algorithm.generation(self.bits);
-        let may = |flag| Value::Flag(self.usage & flag != 0);
+        let (mechanism_id, size) = self.algorithm.generation(self.bits);
+        let may = |flag| Value::Bool(self.usage & flag != 0);
         let (signs, decrypts) = (may(NCRYPT_ALLOW_SIGNING_FLAG), may(NCRYPT_ALLOW_DECRYPT_FLAG));
         let half = |more: Template| {
-            [vec![(CKA_TOKEN, Value::Flag(true)), (CKA_LABEL, Value::Bytes(name.into()))], more].concat()
+            [vec![(CKA_TOKEN, Value::Bool(true)), (CKA_LABEL, Value::Bytes(name.into()))], more].concat()
         };
         let public = half(vec![size, (CKA_VERIFY, signs.clone()), (CKA_ENCRYPT, decrypts.clone())]);
         let kept =
             [(CKA_PRIVATE, true), (CKA_SENSITIVE, true), (CKA_EXTRACTABLE, false), (CKA_UNWRAP, false)];
-        let kept = kept.map(|(kind, flag)| (kind, Value::Flag(flag)));
+        let kept = kept.map(|(kind, flag)| (kind, Value::Bool(flag)));
         let private = half([&kept[..], &[(CKA_SIGN, signs), (CKA_DECRYPT, decrypts)]].concat());
-        let (_, made): (u64, u64) = token.run(Repeat::Never, |session| {
-            session.ask(
-                "generate_key_pair",
-                &[("mechanism", &Word(mechanism)), ("public", &public), ("private", &private)],
-            )
+        let (_, made) = token.run(Repeat::Never, |session| {
+            session.generate_key_pair(mechanism::find(mechanism_id)?, public.clone(), private.clone())
         })?;
         for namesake in namesakes {
             match delete(token, namesake) {

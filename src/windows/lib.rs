@@ -8,12 +8,11 @@
 //! | `handles` | what programs have open |
 //! | `properties` | what they read and set |
 //! | `key`, `algorithm`, `padding` | a key and its operations, its kind and public half, and how it signs or decrypts |
-//! | `token`, `fields` | sessions at the token's hosts, and what is said there |
+//! | `token` | sessions at the token's hosts, and what is said there |
 //! | `settings` | the configuration and the password |
 #![cfg(windows)]
 
 mod algorithm;
-mod fields;
 mod handles;
 mod key;
 mod memory;

@@ -10,6 +10,7 @@ use crate::{Result, properties, system};
 use std::ffi::c_void;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
+use strongroom_model::Purpose;
 use windows_sys::Win32::Foundation::*;
 use windows_sys::Win32::Security::Cryptography::*;
 use windows_sys::core::{HRESULT, PCWSTR};
@@ -175,7 +176,7 @@ table! {
     ) {
         let pair = KEYS.find(key)?.pair()?;
         let (work, block) = (padding(info, flags)?.signature(pair.public.algorithm, input(digest, size)?)?, pair.public.block());
-        Output::new(to, room, length)?.compute((block, block), || pair.use_private("sign", &work))
+        Output::new(to, room, length)?.compute((block, block), || pair.use_private(Purpose::Sign, &work))
     }
 
     fn VerifySignature(
@@ -201,7 +202,7 @@ table! {
     ) {
         let pair = KEYS.find(key)?.pair()?;
         let work = padding(info, flags)?.cipher(pair.public.algorithm, input(data, size)?)?;
-        Output::new(to, room, length)?.compute((0, pair.public.block()), || pair.use_private("decrypt", &work))
+        Output::new(to, room, length)?.compute((0, pair.public.block()), || pair.use_private(Purpose::Decrypt, &work))
     }
 
     // The handle is freed with the key.

@@ -2,7 +2,6 @@
 //!
 //! All go to one host, so each finds what the others made. When that host dies, the call is made again at the next one.
 
-use crate::fields::{Present, Variant};
 use crate::{Result, settings, system};
 use std::fs::File;
 use std::path::Path;
@@ -10,8 +9,10 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use strongroom_base::error::{self, Error};
 use strongroom_base::lock::locked;
-use strongroom_client::admin::{Connection, Unreached};
+use strongroom_client::admin::{Calls, Connection, Unreached};
+use strongroom_crypto::Secret;
 use strongroom_model::config::{RemoteSlot, windows as place};
+use strongroom_model::token::Role;
 use windows_sys::Win32::Foundation::*;
 use windows_sys::core::HRESULT;
 
@@ -105,7 +106,7 @@ impl Token {
         if locked(&self.way).is_refused {
             return Err(Error::PinIncorrect);
         }
-        let confirmed = session.ask("confirm", &[("password", &password)]);
+        let confirmed = session.confirm(password);
         locked(&self.way).is_refused |= confirmed == Err(Error::PinIncorrect);
         confirmed
     }
@@ -153,25 +154,22 @@ impl Token {
         }
         if self.has_pin() {
             let (name, password) = self.user(&session).map_err(Unreached::Refused)?;
-            let role = Variant::plain("user");
-            let login =
-                session.ask::<()>("login", &[("role", &role), ("name", &name), ("password", &password)]);
-            login.map_err(Unreached::Refused)?;
+            session.login(Role::User, name, password).map_err(Unreached::Refused)?;
         }
         Ok(session)
     }
 
     /// The name and the password in the PIN. One without a colon is the usual user's password.
-    fn user(&self, session: &Connection) -> error::Result<(String, Vec<u8>)> {
+    fn user(&self, session: &Connection) -> error::Result<(String, Secret)> {
         let pin = self.pin.as_deref().ok_or(Error::UserNotLoggedIn)?;
         if let Some((name, password)) = pin.split_once(':') {
             let name = name.to_owned();
             // A wrong name must not count against the usual user, whose password may have a colon only behind their name.
-            session.ask::<Option<Present>>("user", &[("name", &name)])?.ok_or(Error::PinIncorrect)?;
-            return Ok((name, password.into()));
+            session.user(name.clone())?.ok_or(Error::PinIncorrect)?;
+            return Ok((name, password.as_bytes().into()));
         }
-        let usual: Option<String> = session.ask("usual_user", &[("role", &Variant::plain("user"))])?;
-        Ok((usual.ok_or(Error::PinIncorrect)?, pin.into()))
+        let usual = session.usual_user(Role::User)?;
+        Ok((usual.ok_or(Error::PinIncorrect)?, pin.as_bytes().into()))
     }
 }
 
