@@ -104,8 +104,13 @@ fn is_same_file(one: &Path, other: &Path) -> bool {
         use std::os::unix::fs::MetadataExt;
         return one.is_file() && (one.dev(), one.ino()) == (other.dev(), other.ino());
     }
+    #[cfg(unix)]
+    let canonical = real_path;
+    #[cfg(windows)]
+    #[allow(clippy::disallowed_methods, reason = "on Windows, `real_path` does not resolve links")]
+    let canonical = Path::canonicalize;
     let resolved = |path: &Path| {
-        real_path(path).ok().or_else(|| Some(real_path(folder_of(path)).ok()?.join(path.file_name()?)))
+        canonical(path).ok().or_else(|| Some(canonical(folder_of(path)).ok()?.join(path.file_name()?)))
     };
     resolved(one).is_some_and(|one| Some(one) == resolved(other))
 }
