@@ -1,4 +1,4 @@
-//! The kinds of keys, and their public halves in the forms of Windows and of the token.
+//! The supported key algorithms, and the conversion of public keys to CNG blobs and PKCS#11 templates.
 
 use crate::Result;
 use cryptoki_sys::*;
@@ -9,11 +9,11 @@ use windows_sys::Win32::Security::Cryptography::*;
 pub struct Algorithm {
     pub name: &'static str,
     pub group: &'static str,
-    /// The name of the curve in Windows, and its CKA_EC_PARAMS. Empty for RSA.
+    /// The curve's CNG name and its CKA_EC_PARAMS. Both are empty for RSA.
     pub curve: (&'static str, &'static [u8]),
-    /// The bits of a key: the least, the most, the step between, and the default.
+    /// Key lengths in bits: minimum, maximum, increment and default, as in `NCRYPT_SUPPORTED_LENGTHS`.
     pub lengths: [u32; 4],
-    /// What a blob with its public half begins with.
+    /// The magic number at the start of a public key blob.
     magic: u32,
 }
 
@@ -21,7 +21,7 @@ const fn ecdsa(name: &'static str, curve: (&'static str, &'static [u8]), bits: u
     Algorithm { name, group: "ECDSA", curve, lengths: [bits, bits, 0, bits], magic }
 }
 
-pub static ALL: [Algorithm; 4] = [
+pub static ALGORITHMS: [Algorithm; 4] = [
     Algorithm {
         name: "RSA",
         group: "RSA",
@@ -39,30 +39,30 @@ pub static ALL: [Algorithm; 4] = [
     ecdsa("ECDSA_P521", ("nistP521", b"\x06\x05\x2b\x81\x04\x00\x23"), 521, BCRYPT_ECDSA_PUBLIC_P521_MAGIC),
 ];
 
-/// Whether this is the algorithm `ECDSA`, whose curve is set as a property of the new key.
+/// Checks for the generic algorithm name `ECDSA`, whose curve is set later as a property of the new key.
 pub fn is_generic(name: &str) -> bool {
     name.eq_ignore_ascii_case("ECDSA")
 }
 
 impl Algorithm {
-    /// `ECDSA` stands for its default curve, P-256.
-    pub fn named(name: &str) -> Result<&'static Algorithm> {
+    /// Looks up an algorithm by its CNG name. The generic `ECDSA` selects the default curve, P-256.
+    pub fn from_name(name: &str) -> Result<&'static Algorithm> {
         let name = if is_generic(name) { "ECDSA_P256" } else { name };
-        ALL.iter().find(|algorithm| algorithm.name.eq_ignore_ascii_case(name)).ok_or(NTE_NOT_SUPPORTED)
+        ALGORITHMS.iter().find(|algorithm| algorithm.name.eq_ignore_ascii_case(name)).ok_or(NTE_NOT_SUPPORTED)
     }
 
-    /// ECDSA with this curve. Windows has two names for each: `nistP256` and `secP256r1`.
+    /// Returns the ECDSA algorithm for a curve. Windows has two names for each curve, such as `nistP256` and `secP256r1`.
     pub fn with_curve(curve: &str) -> Result<&'static Algorithm> {
         let has_curve = |algorithm: &&Algorithm| {
             let names = [algorithm.curve.0, &format!("secP{}r1", algorithm.lengths[0])];
             !algorithm.is_rsa() && names.iter().any(|name| name.eq_ignore_ascii_case(curve))
         };
-        ALL.iter().find(has_curve).ok_or(NTE_NOT_SUPPORTED)
+        ALGORITHMS.iter().find(has_curve).ok_or(NTE_NOT_SUPPORTED)
     }
 
-    /// The algorithm of a key of the token, if Windows can use it.
-    pub fn of(key_type: u64, curve: &[u8]) -> Option<&'static Algorithm> {
-        ALL.iter().find(|algorithm| algorithm.key_type() == key_type && algorithm.curve.1 == curve)
+    /// Returns the algorithm for a CKA_KEY_TYPE and CKA_EC_PARAMS, or `None` if the provider does not support it.
+    pub fn from_key_type(key_type: u64, curve: &[u8]) -> Option<&'static Algorithm> {
+        ALGORITHMS.iter().find(|algorithm| algorithm.key_type() == key_type && algorithm.curve.1 == curve)
     }
 
     pub fn is_rsa(&self) -> bool {
@@ -77,8 +77,9 @@ impl Algorithm {
         NCRYPT_SIGNATURE_OPERATION | if self.is_rsa() { NCRYPT_ASYMMETRIC_ENCRYPTION_OPERATION } else { 0 }
     }
 
-    /// The mechanism that makes a pair of so many bits, and what its public template needs.
-    pub fn generation(&self, bits: u32) -> (u64, (u64, Value)) {
+    /// Returns the key pair generation mechanism, and the attribute of the public template that sets the key length or the
+    /// curve.
+    pub fn generation_mechanism(&self, bits: u32) -> (u64, (u64, Value)) {
         match self.is_rsa() {
             true => (CKM_RSA_PKCS_KEY_PAIR_GEN, (CKA_MODULUS_BITS, Value::Ulong(bits.into()))),
             false => (CKM_EC_KEY_PAIR_GEN, (CKA_EC_PARAMS, Value::Bytes(self.curve.1.to_vec()))),
@@ -88,12 +89,13 @@ impl Algorithm {
 
 pub struct PublicKey {
     pub algorithm: &'static Algorithm,
-    /// The exponent and the modulus, or the point's x and y. Big-endian.
+    /// For RSA the public exponent and the modulus, for ECDSA the x and y coordinates. All are big-endian.
     parts: [Vec<u8>; 2],
 }
 
 impl PublicKey {
-    /// `info`: the SubjectPublicKeyInfo, which ends with the point.
+    /// Builds an RSA key from the exponent and the modulus, or an EC key from the point at the end of the
+    /// SubjectPublicKeyInfo `info`. Returns `None` if a component is missing.
     pub fn new(
         algorithm: &'static Algorithm,
         (exponent, modulus): (&[u8], &[u8]),
@@ -119,39 +121,39 @@ impl PublicKey {
         }
     }
 
-    /// The bytes of a signature, and of a ciphertext.
-    pub fn block(&self) -> usize {
+    /// The length of a signature or a ciphertext, in bytes.
+    pub fn output_length(&self) -> usize {
         self.parts[1].len() * if self.algorithm.is_rsa() { 1 } else { 2 }
     }
 
-    /// The key as NCryptExportKey gives it.
-    pub fn blob(&self, kind: &str) -> Result<Vec<u8>> {
+    /// Encodes the key as a blob of the given type, for `NCryptExportKey`.
+    pub fn to_blob(&self, blob_type: &str) -> Result<Vec<u8>> {
         let words = |words: &[u32]| words.iter().flat_map(|word| word.to_le_bytes()).collect::<Vec<u8>>();
         let ([first, second], magic) = (&self.parts, self.algorithm.magic);
-        let head = match (kind, self.algorithm.is_rsa()) {
+        let header = match (blob_type, self.algorithm.is_rsa()) {
             ("PUBLICBLOB" | "RSAPUBLICBLOB", true) => {
                 words(&[magic, self.bits(), first.len() as u32, second.len() as u32, 0, 0])
             }
             ("PUBLICBLOB" | "ECCPUBLICBLOB", false) => words(&[magic, first.len() as u32]),
-            // The old interface's form, whose numbers are little-endian.
+            // The legacy CryptoAPI format, which stores its numbers little-endian.
             ("CAPIPUBLICBLOB", true) if first.len() <= 4 => {
                 let exponent = first.iter().fold(0, |number, byte| number << 8 | u32::from(*byte));
-                let head = words(&[
+                let header = words(&[
                     PUBLICKEYBLOB | CUR_BLOB_VERSION << 8,
                     CALG_RSA_KEYX,
                     magic,
                     self.bits(),
                     exponent,
                 ]);
-                return Ok(head.into_iter().chain(second.iter().rev().copied()).collect());
+                return Ok(header.into_iter().chain(second.iter().rev().copied()).collect());
             }
             ("RSAPUBLICBLOB" | "ECCPUBLICBLOB" | "CAPIPUBLICBLOB", _) => return Err(NTE_BAD_TYPE),
             _ => return Err(NTE_NOT_SUPPORTED),
         };
-        Ok([&head[..], first, second].concat())
+        Ok([&header[..], first, second].concat())
     }
 
-    /// The key as an object of a session, which verifies and encrypts.
+    /// Returns the template of a session object with this public key, for verification and encryption.
     pub fn template(&self) -> Template {
         let ([first, second], bytes) = (&self.parts, |bytes: &[u8]| Value::Bytes(bytes.to_vec()));
         let mut template = vec![

@@ -1,5 +1,7 @@
-//! The providers and keys that programs have open. A handle is a number that is never used again, and no address: one of another
-//! provider, or one that was freed, is only unknown. A key needs its provider's handle no more once it is open.
+//! The tables of open provider and key handles.
+//!
+//! A handle is a counter value that is never reused, not a pointer, so a freed handle or a handle of another provider is
+//! safely rejected. An open key stays valid after its provider handle is freed.
 
 use crate::Result;
 use crate::key::Key;
@@ -10,30 +12,31 @@ use std::sync::{Arc, Mutex};
 use strongroom_base::lock::locked;
 use windows_sys::Win32::Foundation::{NTE_INVALID_HANDLE, NTE_NO_MEMORY};
 
-pub struct Handles<T>(Mutex<BTreeMap<usize, Arc<T>>>);
+pub struct HandleTable<T>(Mutex<BTreeMap<usize, Arc<T>>>);
 
-pub static PROVIDERS: Handles<Provider> = Handles(Mutex::new(BTreeMap::new()));
-pub static KEYS: Handles<Key> = Handles(Mutex::new(BTreeMap::new()));
+pub static PROVIDERS: HandleTable<Provider> = HandleTable(Mutex::new(BTreeMap::new()));
+pub static KEYS: HandleTable<Key> = HandleTable(Mutex::new(BTreeMap::new()));
 
 #[derive(Default)]
 pub struct Provider {
-    /// What the program set as the provider's PIN.
+    /// The PIN that the application set on this provider handle.
     pub pin: Mutex<Option<String>>,
 }
 
 impl Provider {
     pub fn token(&self) -> Result<Arc<Token>> {
         let pin = locked(&self.pin).clone();
-        Token::configured(pin)
+        Token::from_config(pin)
     }
 }
 
-impl<T> Handles<T> {
-    pub fn add(&self, one: T) -> Result<usize> {
-        static LAST: AtomicUsize = AtomicUsize::new(0x5352_0000);
-        let handle = LAST.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |last| last.checked_add(1));
+impl<T> HandleTable<T> {
+    pub fn add(&self, value: T) -> Result<usize> {
+        static NEXT_HANDLE: AtomicUsize = AtomicUsize::new(0x5352_0000);
+        let handle =
+            NEXT_HANDLE.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |next| next.checked_add(1));
         let handle = handle.map_err(|_| NTE_NO_MEMORY)?;
-        locked(&self.0).insert(handle, Arc::new(one));
+        locked(&self.0).insert(handle, Arc::new(value));
         Ok(handle)
     }
 

@@ -1,15 +1,16 @@
-//! `strongroom-ksp.dll`: a key storage provider for Windows (CNG), whose keys are in a token on other hosts. It speaks the protocol
-//! of the command `strongroom`, starts no thread, and shows no window.
+//! `strongroom-ksp.dll`: a key storage provider for Windows CNG, backed by a token on remote hosts. It uses the same
+//! administration protocol as the `strongroom` command. It starts no threads and shows no user interface.
 //!
-//! | file | what it is for |
+//! | module | purpose |
 //! |---|---|
-//! | `table` | the functions that Windows calls: flags and handles in, results out |
-//! | `memory`, `system` | the caller's memory; what is asked of Windows |
-//! | `handles` | what programs have open |
-//! | `properties` | what they read and set |
-//! | `key`, `algorithm`, `padding` | a key and its operations, its kind and public half, and how it signs or decrypts |
-//! | `token` | sessions at the token's hosts, and what is said there |
-//! | `settings` | the configuration and the password |
+//! | `table` | the CNG function table: validates flags and handles, and returns results |
+//! | `memory` | access to the caller's pointers, and buffers that are returned to the caller |
+//! | `system` | Win32 calls |
+//! | `handles` | the tables of open provider and key handles |
+//! | `properties` | provider and key properties |
+//! | `key`, `algorithm`, `padding` | key operations, algorithms and public key formats, and padding schemes |
+//! | `token` | the session pool, with login, retry and failover |
+//! | `settings` | the configuration and the stored password |
 #![cfg(windows)]
 
 mod algorithm;
@@ -23,5 +24,5 @@ mod system;
 mod table;
 mod token;
 
-/// The error is a code that begins with `NTE_`.
+/// The error is one of the `NTE_` codes.
 type Result<T> = std::result::Result<T, windows_sys::core::HRESULT>;

@@ -1,4 +1,4 @@
-//! The caller's memory, and the lists that the provider gives it.
+//! Access to the caller's pointers, and the buffers that the provider allocates for the caller.
 #![allow(unsafe_code)]
 
 use crate::Result;
@@ -12,180 +12,187 @@ use windows_sys::Win32::Foundation::*;
 use windows_sys::Win32::Security::Cryptography::*;
 use windows_sys::core::{PCWSTR, PWSTR};
 
-/// The most characters of a name.
-pub const LONGEST_NAME: usize = 512;
+/// The maximum length of a name, in UTF-16 code units.
+pub const MAX_NAME_LENGTH: usize = 512;
 
-/// A text as Windows has it, with its zero.
-pub fn wide(text: &str) -> Vec<u16> {
+/// Encodes a string as null-terminated UTF-16.
+pub fn to_wide(text: &str) -> Vec<u16> {
     text.encode_utf16().chain([0]).collect()
 }
 
+/// Reads an optional string. Fails if it is not valid UTF-16, or longer than [`MAX_NAME_LENGTH`].
+///
 /// # Safety
-/// NULL, or a text that ends with a zero.
-pub unsafe fn text(text: PCWSTR) -> Result<Option<String>> {
+/// `text` is null, or points to a null-terminated string.
+pub unsafe fn read_string(text: PCWSTR) -> Result<Option<String>> {
     if text.is_null() {
         return Ok(None);
     }
-    // SAFETY: nothing behind the zero is read.
-    let units = (0..=LONGEST_NAME).map(|place| unsafe { text.add(place).read_unaligned() });
+    // SAFETY: reading stops at the terminator.
+    let units = (0..=MAX_NAME_LENGTH).map(|index| unsafe { text.add(index).read_unaligned() });
     let units: Vec<u16> = units.take_while(|unit| *unit != 0).collect();
     String::from_utf16(&units)
         .ok()
-        .filter(|_| units.len() <= LONGEST_NAME)
+        .filter(|_| units.len() <= MAX_NAME_LENGTH)
         .map(Some)
         .ok_or(NTE_INVALID_PARAMETER)
 }
 
-/// A text that must be there.
+/// Reads a string that must not be null or empty.
 ///
 /// # Safety
-/// As for [`text`].
-pub unsafe fn name(name: PCWSTR) -> Result<String> {
-    // SAFETY: passed on.
-    unsafe { text(name) }?.filter(|name| !name.is_empty()).ok_or(NTE_INVALID_PARAMETER)
+/// As for [`read_string`].
+pub unsafe fn read_name(name: PCWSTR) -> Result<String> {
+    // SAFETY: the caller upholds the same contract.
+    unsafe { read_string(name) }?.filter(|name| !name.is_empty()).ok_or(NTE_INVALID_PARAMETER)
 }
 
-/// A copy of the caller's bytes.
+/// Copies an input buffer.
 ///
 /// # Safety
-/// NULL, or so many bytes.
-pub unsafe fn input(bytes: *const u8, length: u32) -> Result<Vec<u8>> {
+/// `bytes` is null, or valid for reading `length` bytes.
+pub unsafe fn read_bytes(bytes: *const u8, length: u32) -> Result<Vec<u8>> {
     match length {
         0 => Ok(Vec::new()),
         _ if bytes.is_null() || length > NCRYPT_MAX_PROPERTY_DATA => Err(NTE_INVALID_PARAMETER),
-        // SAFETY: by the caller's promise.
+        // SAFETY: guaranteed by the caller.
         _ => Ok(unsafe { std::slice::from_raw_parts(bytes, length as usize) }.to_vec()),
     }
 }
 
-/// The padding that a call's flags name.
+/// Reads the padding scheme that `flags` selects.
 ///
 /// # Safety
-/// NULL, or the structure that belongs to the flags.
-pub unsafe fn padding(info: *const c_void, flags: u32) -> Result<Padding> {
-    // SAFETY: by the caller's promise. Each structure has NULL or a text as its hash.
+/// `info` is null, or points to the padding info structure that matches `flags`.
+pub unsafe fn read_padding(info: *const c_void, flags: u32) -> Result<Padding> {
+    // SAFETY: guaranteed by the caller. In each structure, `pszAlgId` is null or a null-terminated string.
     unsafe {
         match flags & !NCRYPT_SILENT_FLAG {
-            0 | NCRYPT_PAD_PKCS1_FLAG if info.is_null() => Ok(Padding::Unnamed),
+            0 | NCRYPT_PAD_PKCS1_FLAG if info.is_null() => Ok(Padding::Unspecified),
             0 => Ok(Padding::None),
             NCRYPT_NO_PADDING_FLAG => Ok(Padding::Raw),
             NCRYPT_PAD_PKCS1_FLAG => Ok(Padding::Pkcs1 {
-                hash: text(info.cast::<BCRYPT_PKCS1_PADDING_INFO>().read_unaligned().pszAlgId)?,
+                hash: read_string(info.cast::<BCRYPT_PKCS1_PADDING_INFO>().read_unaligned().pszAlgId)?,
             }),
             NCRYPT_PAD_PSS_FLAG | NCRYPT_PAD_OAEP_FLAG if info.is_null() => Err(NTE_INVALID_PARAMETER),
             NCRYPT_PAD_PSS_FLAG => {
                 let info = info.cast::<BCRYPT_PSS_PADDING_INFO>().read_unaligned();
-                Ok(Padding::Pss { hash: name(info.pszAlgId)?, salt: info.cbSalt })
+                Ok(Padding::Pss { hash: read_name(info.pszAlgId)?, salt: info.cbSalt })
             }
             NCRYPT_PAD_OAEP_FLAG => {
                 let info = info.cast::<BCRYPT_OAEP_PADDING_INFO>().read_unaligned();
-                Ok(Padding::Oaep { hash: name(info.pszAlgId)?, label: input(info.pbLabel, info.cbLabel)? })
+                Ok(Padding::Oaep {
+                    hash: read_name(info.pszAlgId)?,
+                    label: read_bytes(info.pbLabel, info.cbLabel)?,
+                })
             }
             _ => Err(NTE_BAD_FLAGS),
         }
     }
 }
 
-/// The caller's place for a value.
-pub struct Place<T>(*mut T);
+/// A non-null output parameter.
+pub struct OutPointer<T>(*mut T);
 
-impl<T> Place<T> {
+impl<T> OutPointer<T> {
     /// # Safety
-    /// NULL, or room for the value until the call ends.
-    pub unsafe fn new(place: *mut T) -> Result<Place<T>> {
-        if place.is_null() { Err(NTE_INVALID_PARAMETER) } else { Ok(Place(place)) }
+    /// `pointer` is null, or valid for reading and writing a `T` until the call returns.
+    pub unsafe fn new(pointer: *mut T) -> Result<OutPointer<T>> {
+        if pointer.is_null() { Err(NTE_INVALID_PARAMETER) } else { Ok(OutPointer(pointer)) }
     }
 
-    pub fn put(&self, value: T) {
-        // SAFETY: by the promise of `new`.
+    pub fn write(&self, value: T) {
+        // SAFETY: guaranteed by the contract of `new`.
         unsafe { self.0.write_unaligned(value) }
     }
 
-    pub fn value(&self) -> T {
-        // SAFETY: by the promise of `new`. Only pointers are read, of which any bytes are one.
+    pub fn read(&self) -> T {
+        // SAFETY: guaranteed by the contract of `new`. This is used only for raw pointers, for which any bit pattern is
+        // valid.
         unsafe { self.0.read_unaligned() }
     }
 }
 
-/// The caller's buffer for a result, and its place for the length. Without a buffer, it asks for the length.
-pub struct Output {
+/// An output buffer, with the output parameter for the result's length. A null buffer is a length query.
+pub struct OutputBuffer {
     buffer: *mut u8,
-    room: usize,
-    length: Place<u32>,
+    capacity: usize,
+    length: OutPointer<u32>,
 }
 
-impl Output {
+impl OutputBuffer {
     /// # Safety
-    /// NULL or so many bytes, and NULL or a number, until the call ends.
-    pub unsafe fn new(buffer: *mut u8, room: u32, length: *mut u32) -> Result<Output> {
-        // SAFETY: passed on.
-        Ok(Output { buffer, room: room as usize, length: unsafe { Place::new(length) }? })
+    /// Until the call returns, `buffer` is null or valid for writing `capacity` bytes, and `length` is null or writable.
+    pub unsafe fn new(buffer: *mut u8, capacity: u32, length: *mut u32) -> Result<OutputBuffer> {
+        // SAFETY: the caller upholds the same contract.
+        Ok(OutputBuffer { buffer, capacity: capacity as usize, length: unsafe { OutPointer::new(length) }? })
     }
 
-    pub fn put(&self, result: &[u8]) -> Result<()> {
-        self.length.put(result.len() as u32);
+    pub fn write(&self, result: &[u8]) -> Result<()> {
+        self.length.write(result.len() as u32);
         if self.buffer.is_null() {
             return Ok(());
         }
-        if result.len() > self.room {
+        if result.len() > self.capacity {
             return Err(NTE_BUFFER_TOO_SMALL);
         }
-        // SAFETY: the buffer has room, and the result is the provider's own memory.
+        // SAFETY: the buffer is large enough. `result` is the provider's memory, so the two do not overlap.
         unsafe { self.buffer.copy_from_nonoverlapping(result.as_ptr(), result.len()) };
         Ok(())
     }
 
-    /// Computes the result only if it is wanted. It has at least and at most so many bytes.
-    pub fn compute(
+    /// Computes and writes a result of `min` to `max` bytes. If the buffer is null or shorter than `min`, reports the length
+    /// `max` without computing anything.
+    pub fn write_with(
         &self,
-        (least, most): (usize, usize),
+        (min, max): (usize, usize),
         result: impl FnOnce() -> Result<Vec<u8>>,
     ) -> Result<()> {
-        if self.buffer.is_null() || self.room < least {
-            self.put(&vec![0; most])
+        if self.buffer.is_null() || self.capacity < min {
+            self.write(&vec![0; max])
         } else {
-            self.put(&result()?)
+            self.write(&result()?)
         }
     }
 }
 
-/// What a program has until it calls FreeBuffer.
+/// Memory that the application holds until it calls `FreeBuffer`.
 #[derive(Default)]
-struct Lent {
-    /// The structures, and the texts that they point to.
+struct Allocation {
+    /// The returned structures, and the strings that they point to.
     memory: Vec<Vec<usize>>,
-    /// For an enumeration: the keys that are still to come, the next one last.
+    /// For a key enumeration: the remaining keys, in reverse order.
     keys: Vec<(String, &'static Algorithm)>,
 }
 
-/// By address.
-static LENT: Mutex<BTreeMap<usize, Lent>> = Mutex::new(BTreeMap::new());
+/// The outstanding allocations, by the address that was returned to the application.
+static ALLOCATIONS: Mutex<BTreeMap<usize, Allocation>> = Mutex::new(BTreeMap::new());
 
-impl Lent {
-    fn keep<T>(&mut self, values: &[T]) -> *mut T {
+impl Allocation {
+    fn store<T>(&mut self, values: &[T]) -> *mut T {
         let mut memory = vec![0_usize; size_of_val(values) / size_of::<usize>() + 1];
-        let place = memory.as_mut_ptr().cast::<T>();
-        // SAFETY: the memory is long enough, and aligned for pointers. The values are plain C data.
-        unsafe { place.copy_from_nonoverlapping(values.as_ptr(), values.len()) };
+        let pointer = memory.as_mut_ptr().cast::<T>();
+        // SAFETY: `memory` is large enough, and aligned for pointers. The values are plain C data.
+        unsafe { pointer.copy_from_nonoverlapping(values.as_ptr(), values.len()) };
         self.memory.push(memory);
-        place
+        pointer
     }
 
-    fn text(&mut self, text: &str) -> PWSTR {
-        self.keep(&wide(text))
+    fn store_string(&mut self, text: &str) -> PWSTR {
+        self.store(&to_wide(text))
     }
 
-    fn lend<T>(mut self, values: &[T]) -> *mut T {
-        let place = self.keep(values);
-        locked(&LENT).insert(place.addr(), self);
-        place
+    fn register<T>(mut self, values: &[T]) -> *mut T {
+        let pointer = self.store(values);
+        locked(&ALLOCATIONS).insert(pointer.addr(), self);
+        pointer
     }
 }
 
-pub fn lend_algorithms(algorithms: &[&Algorithm]) -> *mut NCryptAlgorithmName {
-    let mut lent = Lent::default();
+pub fn allocate_algorithm_list(algorithms: &[&Algorithm]) -> *mut NCryptAlgorithmName {
+    let mut allocation = Allocation::default();
     let name = |algorithm: &&Algorithm| NCryptAlgorithmName {
-        pszName: lent.text(algorithm.name),
+        pszName: allocation.store_string(algorithm.name),
         dwClass: if algorithm.is_rsa() {
             NCRYPT_ASYMMETRIC_ENCRYPTION_INTERFACE
         } else {
@@ -195,23 +202,28 @@ pub fn lend_algorithms(algorithms: &[&Algorithm]) -> *mut NCryptAlgorithmName {
         dwFlags: 0,
     };
     let names: Vec<_> = algorithms.iter().map(name).collect();
-    lent.lend(&names)
+    allocation.register(&names)
 }
 
-/// The state of a new enumeration of these keys.
-pub fn lend_enumeration(mut keys: Vec<(String, &'static Algorithm)>) -> *mut c_void {
+/// Allocates the state of a new enumeration of `keys`.
+pub fn allocate_enumeration(mut keys: Vec<(String, &'static Algorithm)>) -> *mut c_void {
     keys.reverse();
-    Lent { keys, ..Lent::default() }.lend::<u8>(&[]).cast()
+    Allocation { keys, ..Allocation::default() }.register::<u8>(&[]).cast()
 }
 
-/// The next key of an enumeration.
-pub fn lend_next_key(state: *mut c_void, flags: u32) -> Result<*mut NCryptKeyName> {
-    let next = locked(&LENT).get_mut(&state.addr()).ok_or(NTE_INVALID_PARAMETER)?.keys.pop();
-    let ((name, algorithm), mut lent) = (next.ok_or(NTE_NO_MORE_ITEMS)?, Lent::default());
-    let (name, algorithm) = (lent.text(&name), lent.text(algorithm.name));
-    Ok(lent.lend(&[NCryptKeyName { pszName: name, pszAlgid: algorithm, dwLegacyKeySpec: 0, dwFlags: flags }]))
+/// Allocates the entry for the next key of an enumeration. Fails with `NTE_NO_MORE_ITEMS` at the end.
+pub fn allocate_next_key(state: *mut c_void, flags: u32) -> Result<*mut NCryptKeyName> {
+    let next = locked(&ALLOCATIONS).get_mut(&state.addr()).ok_or(NTE_INVALID_PARAMETER)?.keys.pop();
+    let ((name, algorithm), mut allocation) = (next.ok_or(NTE_NO_MORE_ITEMS)?, Allocation::default());
+    let (name, algorithm) = (allocation.store_string(&name), allocation.store_string(algorithm.name));
+    Ok(allocation.register(&[NCryptKeyName {
+        pszName: name,
+        pszAlgid: algorithm,
+        dwLegacyKeySpec: 0,
+        dwFlags: flags,
+    }]))
 }
 
-pub fn take_back(buffer: *mut c_void) -> Result<()> {
-    locked(&LENT).remove(&buffer.addr()).map(drop).ok_or(NTE_INVALID_PARAMETER)
+pub fn free_buffer(buffer: *mut c_void) -> Result<()> {
+    locked(&ALLOCATIONS).remove(&buffer.addr()).map(drop).ok_or(NTE_INVALID_PARAMETER)
 }

@@ -1,4 +1,4 @@
-//! How Windows asks for a signature or a decryption, and which mechanism of the token that is.
+//! Maps CNG padding schemes to PKCS#11 mechanisms and their parameters.
 
 use crate::Result;
 use crate::algorithm::Algorithm;
@@ -8,12 +8,13 @@ use strongroom_model::mechanism::Params;
 use windows_sys::Win32::Foundation::{NTE_BAD_FLAGS, NTE_INVALID_PARAMETER, NTE_NOT_SUPPORTED};
 
 pub enum Padding {
-    /// The caller gave no structure. For RSA that means PKCS#1 v1.5, and signtool leaves the hash to its length.
-    Unnamed,
+    /// The caller passed no padding info. For RSA this means PKCS#1 v1.5, with the hash inferred from the digest length,
+    /// which signtool relies on.
+    Unspecified,
     None,
-    /// NCRYPT_NO_PADDING_FLAG: the caller pads.
+    /// `NCRYPT_NO_PADDING_FLAG`: raw RSA on data that the caller has padded.
     Raw,
-    /// Without a hash, the data is signed as it is: TLS 1.0 and Java ask for that.
+    /// PKCS#1 v1.5. Without a hash, the data is signed without a DigestInfo, as TLS 1.0 and Java require.
     Pkcs1 {
         hash: Option<String>,
     },
@@ -45,50 +46,52 @@ fn hash_for_digest(name: &str, digest: &[u8]) -> Result<Hash> {
     Some(hash_by_name(name)?).filter(|hash| hash.length() == digest.len()).ok_or(NTE_INVALID_PARAMETER)
 }
 
-/// What the token is asked to do.
-pub struct Work {
+/// The mechanism, parameters and input of one cryptographic operation on the token.
+pub struct Operation {
     pub mechanism: u64,
     pub parameters: Params,
     pub data: Vec<u8>,
 }
 
-impl Work {
-    fn plain(mechanism: u64, data: Vec<u8>) -> Result<Work> {
-        Ok(Work { mechanism, parameters: Params::None, data })
+impl Operation {
+    fn without_params(mechanism: u64, data: Vec<u8>) -> Result<Operation> {
+        Ok(Operation { mechanism, parameters: Params::None, data })
     }
 }
 
 impl Padding {
-    /// For a signature over this digest.
-    pub fn signature(self, algorithm: &Algorithm, digest: Vec<u8>) -> Result<Work> {
-        let with_info = |hash: Hash| Work::plain(CKM_RSA_PKCS, [hash.digest_info_prefix(), &digest].concat());
+    /// Returns the operation that signs `digest`, or verifies a signature over it.
+    pub fn signature_operation(self, algorithm: &Algorithm, digest: Vec<u8>) -> Result<Operation> {
+        let with_digest_info = |hash: Hash| {
+            Operation::without_params(CKM_RSA_PKCS, [hash.digest_info_prefix(), &digest].concat())
+        };
         match self {
             _ if digest.is_empty() => Err(NTE_INVALID_PARAMETER),
             Padding::Oaep { .. } => Err(NTE_BAD_FLAGS),
             Padding::Pss { .. } if !algorithm.is_rsa() => Err(NTE_BAD_FLAGS),
-            _ if !algorithm.is_rsa() => Work::plain(CKM_ECDSA, digest),
+            _ if !algorithm.is_rsa() => Operation::without_params(CKM_ECDSA, digest),
             Padding::None | Padding::Raw => Err(NTE_BAD_FLAGS),
-            Padding::Unnamed => with_info(hash_by_length(digest.len())?),
-            Padding::Pkcs1 { hash: Some(name) } => with_info(hash_for_digest(&name, &digest)?),
-            Padding::Pkcs1 { hash: None } => Work::plain(CKM_RSA_PKCS, digest),
+            Padding::Unspecified => with_digest_info(hash_by_length(digest.len())?),
+            Padding::Pkcs1 { hash: Some(name) } => with_digest_info(hash_for_digest(&name, &digest)?),
+            Padding::Pkcs1 { hash: None } => Operation::without_params(CKM_RSA_PKCS, digest),
             Padding::Pss { hash, salt } => {
                 let hash = hash_for_digest(&hash, &digest)?;
                 let parameters = Params::Pss { hash, mgf: hash, salt_length: salt as usize };
-                Ok(Work { mechanism: CKM_RSA_PKCS_PSS, parameters, data: digest })
+                Ok(Operation { mechanism: CKM_RSA_PKCS_PSS, parameters, data: digest })
             }
         }
     }
 
-    /// For an encryption or a decryption of this data.
-    pub fn cipher(self, algorithm: &Algorithm, data: Vec<u8>) -> Result<Work> {
+    /// Returns the operation that encrypts or decrypts `data`.
+    pub fn cipher_operation(self, algorithm: &Algorithm, data: Vec<u8>) -> Result<Operation> {
         match self {
             _ if !algorithm.is_rsa() => Err(NTE_NOT_SUPPORTED),
-            Padding::Unnamed | Padding::Pkcs1 { .. } => Work::plain(CKM_RSA_PKCS, data),
-            Padding::Raw => Work::plain(CKM_RSA_X_509, data),
+            Padding::Unspecified | Padding::Pkcs1 { .. } => Operation::without_params(CKM_RSA_PKCS, data),
+            Padding::Raw => Operation::without_params(CKM_RSA_X_509, data),
             Padding::Oaep { hash, label } => {
                 let hash = hash_by_name(&hash)?;
                 let parameters = Params::Oaep { hash, mgf: hash, label };
-                Ok(Work { mechanism: CKM_RSA_PKCS_OAEP, parameters, data })
+                Ok(Operation { mechanism: CKM_RSA_PKCS_OAEP, parameters, data })
             }
             Padding::None | Padding::Pss { .. } => Err(NTE_BAD_FLAGS),
         }

@@ -1,12 +1,12 @@
-//! What the provider asks of Windows.
+//! Safe wrappers for the Win32 functions that the provider calls.
 #![allow(unsafe_code)]
 
 use crate::Result;
-use crate::memory::{text, wide};
+use crate::memory::{read_string, to_wide};
 use std::os::windows::ffi::OsStrExt;
 use std::path::Path;
 use std::ptr::{null, null_mut};
-use strongroom_model::config::windows::{self as place, PROVIDER};
+use strongroom_model::config::windows::{self as windows_config, PROVIDER};
 use windows_sys::Win32::Foundation::{NTE_FAIL, NTE_PERM};
 use windows_sys::Win32::Security::Credentials::{CRED_TYPE_GENERIC, CredFree, CredReadW};
 use windows_sys::Win32::Security::Cryptography::*;
@@ -20,30 +20,31 @@ use windows_sys::Win32::System::LibraryLoader::{
 use windows_sys::core::BOOL;
 use zeroize::Zeroize;
 
-/// Keeps the provider in its process for good. Programs load and free it for each signature, and its connections stay.
-pub fn stay_loaded() {
+/// Pins the DLL until the process exits. Applications may load and unload it for each signature, and its connections must
+/// survive that.
+pub fn pin_module() {
     let flags = GET_MODULE_HANDLE_EX_FLAG_PIN | GET_MODULE_HANDLE_EX_FLAG_FROM_ADDRESS;
-    // SAFETY: the address is one of this library, and is not read.
-    unsafe { GetModuleHandleExW(flags, stay_loaded as *const u16, &mut null_mut()) };
+    // SAFETY: the address lies within this DLL, and is not dereferenced.
+    unsafe { GetModuleHandleExW(flags, pin_module as *const u16, &mut null_mut()) };
 }
 
-/// Tells a debugger why a call failed. A code of Windows says little.
-pub fn explain(reason: impl std::fmt::Display) {
-    let line = wide(&format!("strongroom-ksp: {reason}\n"));
-    // SAFETY: a text with its zero.
+/// Writes the reason for a failure to the debugger output, because the `NTE_` codes carry little detail.
+pub fn debug_log(reason: impl std::fmt::Display) {
+    let line = to_wide(&format!("strongroom-ksp: {reason}\n"));
+    // SAFETY: `line` is null-terminated.
     unsafe { OutputDebugStringW(line.as_ptr()) };
 }
 
-/// The user's name and the password's bytes, from this account's credential store.
-pub fn credential(target: &str) -> Option<(String, Vec<u8>)> {
+/// Reads a user name and the raw password from this account's Credential Manager.
+pub fn read_credential(target: &str) -> Option<(String, Vec<u8>)> {
     let mut found = null_mut();
-    // SAFETY: a text with its zero, and a place for the result.
-    if unsafe { CredReadW(wide(target).as_ptr(), CRED_TYPE_GENERIC, 0, &mut found) } == 0 {
+    // SAFETY: the target is null-terminated, and `found` is a valid output pointer.
+    if unsafe { CredReadW(to_wide(target).as_ptr(), CRED_TYPE_GENERIC, 0, &mut found) } == 0 {
         return None;
     }
-    // SAFETY: Windows returned a credential, which is ours until it is freed.
+    // SAFETY: `CredReadW` succeeded, so the credential is valid and exclusively ours until `CredFree`.
     unsafe {
-        let name = text((*found).UserName).ok().flatten().unwrap_or_default();
+        let name = read_string((*found).UserName).ok().flatten().unwrap_or_default();
         let blob = match (*found).CredentialBlobSize as usize {
             0 => &mut [],
             length => std::slice::from_raw_parts_mut((*found).CredentialBlob, length),
@@ -55,26 +56,28 @@ pub fn credential(target: &str) -> Option<(String, Vec<u8>)> {
     }
 }
 
-/// A file's security descriptor in self-relative form, with the parts that `flags` names. It never has the audit list, which takes
-/// a privilege to read.
+/// Returns a file's security descriptor in self-relative form, with the parts that `flags` selects. The SACL is never
+/// included, because reading it requires a privilege.
 pub fn security_descriptor(file: &Path, flags: u32) -> Result<Vec<u8>> {
     const READABLE: u32 = OWNER_SECURITY_INFORMATION | GROUP_SECURITY_INFORMATION | DACL_SECURITY_INFORMATION;
     let parts = if flags & READABLE == 0 { READABLE } else { flags & READABLE };
     let file: Vec<u16> = file.as_os_str().encode_wide().chain([0]).collect();
-    // SAFETY: the name ends with a zero, and the buffer is null or has this size.
-    let read =
-        fetch(|buffer, size| unsafe { GetFileSecurityW(file.as_ptr(), parts, buffer.cast(), *size, size) });
+    // SAFETY: the path is null-terminated, and the buffer is null or has the given size.
+    let read = call_with_buffer(|buffer, size| unsafe {
+        GetFileSecurityW(file.as_ptr(), parts, buffer.cast(), *size, size)
+    });
     read.map(|buffer| buffer.bytes())
-        .map_err(|error| if place::is_denial(&error) { NTE_PERM } else { NTE_FAIL })
+        .map_err(|error| if windows_config::is_denial(&error) { NTE_PERM } else { NTE_FAIL })
 }
 
-/// The SubjectPublicKeyInfo of a certificate that is linked to this key name, from the account's or the machine's store MY.
+/// Returns the SubjectPublicKeyInfo of a certificate that is linked to the key `name`. Searches the personal (`MY`) stores
+/// of the current user and the machine.
 pub fn linked_public_key(name: &str) -> Option<Vec<u8>> {
     [CERT_SYSTEM_STORE_CURRENT_USER, CERT_SYSTEM_STORE_LOCAL_MACHINE].into_iter().find_map(|location| {
         let flags = location | CERT_STORE_READONLY_FLAG | CERT_STORE_OPEN_EXISTING_FLAG;
-        // SAFETY: the name ends with a zero.
+        // SAFETY: the store name is null-terminated.
         let store =
-            unsafe { CertOpenStore(CERT_STORE_PROV_SYSTEM_W, 0, 0, flags, wide("MY").as_ptr().cast()) };
+            unsafe { CertOpenStore(CERT_STORE_PROV_SYSTEM_W, 0, 0, flags, to_wide("MY").as_ptr().cast()) };
         if store.is_null() {
             return None;
         }
@@ -94,46 +97,49 @@ pub fn linked_public_key(name: &str) -> Option<Vec<u8>> {
 }
 
 /// # Safety
-/// Windows returned the certificate, and it has not been freed.
+/// `certificate` was returned by Windows, and has not been freed.
 unsafe fn public_key_if_linked(certificate: &CERT_CONTEXT, name: &str) -> Option<Vec<u8>> {
-    // SAFETY: each buffer is null or has its size. This property is a CRYPT_KEY_PROV_INFO, whose texts are in the same buffer.
+    // SAFETY: each buffer is null or has the given size. The property is a `CRYPT_KEY_PROV_INFO`, whose strings lie in the
+    // same buffer.
     unsafe {
-        let buffer = fetch(|buffer, size| {
+        let buffer = call_with_buffer(|buffer, size| {
             CertGetCertificateContextProperty(certificate, CERT_KEY_PROV_INFO_PROP_ID, buffer.cast(), size)
         })
         .ok()?;
         let link = &*buffer.words.as_ptr().cast::<CRYPT_KEY_PROV_INFO>();
-        if text(link.pwszProvName).ok()?? != PROVIDER || text(link.pwszContainerName).ok()?? != name {
+        if read_string(link.pwszProvName).ok()?? != PROVIDER
+            || read_string(link.pwszContainerName).ok()?? != name
+        {
             return None;
         }
         let info = (&raw const (*certificate.pCertInfo).SubjectPublicKeyInfo).cast();
-        let der = fetch(|buffer, size| {
+        let der = call_with_buffer(|buffer, size| {
             CryptEncodeObject(X509_ASN_ENCODING, X509_PUBLIC_KEY_INFO, info, buffer, size)
         });
         Some(der.ok()?.bytes())
     }
 }
 
-/// A result of Windows, aligned for its structures.
-struct Buffer {
+/// The output of a Win32 function, aligned for any structure that it may contain.
+struct AlignedBuffer {
     words: Vec<u64>,
     size: usize,
 }
 
-impl Buffer {
+impl AlignedBuffer {
     fn bytes(&self) -> Vec<u8> {
         self.words.iter().flat_map(|word| word.to_ne_bytes()).take(self.size).collect()
     }
 }
 
-/// Calls a function of Windows twice: for the size of its result, and with a buffer of that size.
-fn fetch(call: impl Fn(*mut u8, &mut u32) -> BOOL) -> std::io::Result<Buffer> {
+/// Calls a Win32 function twice: first to query the output size, then with a buffer of that size.
+fn call_with_buffer(call: impl Fn(*mut u8, &mut u32) -> BOOL) -> std::io::Result<AlignedBuffer> {
     let mut size = 0;
-    // Some functions fail when they are asked for the size, and others succeed.
+    // The result is ignored: some functions report a size query as a failure, and others as a success.
     call(null_mut(), &mut size);
     let mut words = vec![0_u64; (size as usize).div_ceil(size_of::<u64>())];
     if size == 0 || call(words.as_mut_ptr().cast(), &mut size) == 0 {
         return Err(std::io::Error::last_os_error());
     }
-    Ok(Buffer { words, size: size as usize })
+    Ok(AlignedBuffer { words, size: size as usize })
 }

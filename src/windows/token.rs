@@ -1,6 +1,7 @@
-//! Sessions on the token, each logged in and used by one call at a time.
+//! A pool of logged-in sessions on the remote token, with retry and failover. Each session serves one call at a time.
 //!
-//! All go to one host, so each finds what the others made. When that host dies, the call is made again at the next one.
+//! All sessions connect to the same host, so each sees the objects that the others created. If that host fails, the call is
+//! retried on the next host.
 
 use crate::{Result, settings, system};
 use std::fs::File;
@@ -11,171 +12,175 @@ use strongroom_base::error::{self, Error};
 use strongroom_base::lock::locked;
 use strongroom_client::admin::{Calls, Connection, Unreached};
 use strongroom_crypto::Secret;
-use strongroom_model::config::{RemoteSlot, windows as place};
+use strongroom_model::config::{RemoteSlot, windows as windows_config};
 use strongroom_model::token::Role;
 use windows_sys::Win32::Foundation::*;
 use windows_sys::core::HRESULT;
 
-/// How long a call waits for hosts that were there before, and the pause between its tries.
-const AWAY: Duration = Duration::from_secs(30);
-const PAUSE: Duration = Duration::from_millis(200);
-/// So many sessions wait for the next call.
-const MOST_IDLE: usize = 16;
+/// How long a call keeps retrying after hosts that were reachable have become unreachable.
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(30);
+/// The delay between two rounds of connection attempts.
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// The maximum number of idle sessions in the pool.
+const MAX_IDLE_SESSIONS: usize = 16;
 
-/// A slot, and the PIN that opens it.
+/// The session pool for one remote slot and one PIN.
 pub struct Token {
     slot: RemoteSlot,
     pin: Option<String>,
     idle: Mutex<Vec<Connection>>,
-    /// Held while a thread logs in, so that a wrong password is tried once.
-    way: Mutex<Way>,
+    /// Locked while a thread logs in, so that a wrong password is tried only once.
+    state: Mutex<ConnectState>,
 }
 
 #[derive(Default)]
-struct Way {
-    /// The place of the host that answered last.
+struct ConnectState {
+    /// The index of the host that last accepted a connection.
     host: usize,
-    /// One did, and not all were away for long since.
-    was_there: bool,
-    /// The password was wrong. A server that tried it again would lock its user.
-    is_refused: bool,
+    /// Set when a host accepts a connection, and cleared when all hosts stay unreachable for [`FAILOVER_TIMEOUT`].
+    was_reachable: bool,
+    /// The token rejected the password. It is not tried again, because a server application would soon lock the user out.
+    is_password_rejected: bool,
 }
 
-/// Whether a call may be made again when its answer was lost.
+/// Whether a call may be retried when the connection is lost and its outcome is unknown.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Repeat {
-    Freely,
+pub enum RetryPolicy {
+    Always,
     Never,
 }
 
 impl Token {
-    /// The token of the configuration, for this PIN or else for the one that is kept. Its sessions outlive the program's handles.
-    pub fn configured(pin: Option<String>) -> Result<Arc<Token>> {
-        static ALL: Mutex<Vec<Arc<Token>>> = Mutex::new(Vec::new());
-        let (slot, kept) = settings::read()?;
-        let (pin, mut all) = (pin.or(kept), locked(&ALL));
-        if let Some(known) = all.iter().find(|token| token.slot == slot && token.pin == pin) {
+    /// Returns the pool for the configured slot and `pin`, or the stored PIN if `pin` is `None`. Pools are shared within the
+    /// process, and outlive the application's handles.
+    pub fn from_config(pin: Option<String>) -> Result<Arc<Token>> {
+        static POOLS: Mutex<Vec<Arc<Token>>> = Mutex::new(Vec::new());
+        let (slot, stored_pin) = settings::read()?;
+        let (pin, mut pools) = (pin.or(stored_pin), locked(&POOLS));
+        if let Some(known) = pools.iter().find(|token| token.slot == slot && token.pin == pin) {
             return Ok(Arc::clone(known));
         }
-        let token = Arc::new(Token { slot, pin, idle: Mutex::default(), way: Mutex::default() });
-        all.push(Arc::clone(&token));
+        let token = Arc::new(Token { slot, pin, idle: Mutex::default(), state: Mutex::default() });
+        pools.push(Arc::clone(&token));
         Ok(token)
     }
 
-    /// Whether its sessions are logged in.
+    /// Whether there is a PIN, in which case all sessions are logged in.
     pub fn has_pin(&self) -> bool {
         self.pin.is_some()
     }
 
-    /// The file with this client's key.
+    /// The path of the file with this client's TLS key.
     pub fn identity_file(&self) -> Option<&Path> {
         self.slot.identity.as_deref()
     }
 
-    /// Runs `work` in a session.
-    pub fn run<T>(&self, repeat: Repeat, work: impl Fn(&Connection) -> error::Result<T>) -> Result<T> {
-        let begun = Instant::now();
+    /// Runs `f` in an idle or new session. If the session is lost and `retry` allows it, runs `f` again in a new one.
+    pub fn run<T>(&self, retry: RetryPolicy, f: impl Fn(&Connection) -> error::Result<T>) -> Result<T> {
+        let start_time = Instant::now();
         loop {
             let idle = locked(&self.idle).pop();
-            let (was_idle, session) = (idle.is_some(), idle.map_or_else(|| self.session(), Ok)?);
-            let (done, reasons) = error::with_reasons(|| work(&session));
-            reasons.into_iter().for_each(|(_, reason)| system::explain(reason));
-            // An officer may have ended the login.
-            let is_lost = session.is_over() || was_idle && matches!(done, Err(Error::UserNotLoggedIn));
+            let (was_idle, session) = (idle.is_some(), idle.map_or_else(|| self.connect(), Ok)?);
+            let (result, reasons) = error::with_reasons(|| f(&session));
+            reasons.into_iter().for_each(|(_, reason)| system::debug_log(reason));
+            // An officer may have ended the login while the session was idle.
+            let is_lost = session.is_over() || was_idle && matches!(result, Err(Error::UserNotLoggedIn));
             if is_lost {
                 locked(&self.idle).clear();
             }
-            if is_lost && repeat == Repeat::Freely && begun.elapsed() < AWAY {
+            if is_lost && retry == RetryPolicy::Always && start_time.elapsed() < FAILOVER_TIMEOUT {
                 continue;
             }
             let mut idle = locked(&self.idle);
-            // An operation may still wait for its key's password.
+            // After a PIN error, an operation may still be active and waiting for its context-specific login, so that
+            // session is not reused.
             if !is_lost
-                && !matches!(done, Err(Error::PinIncorrect | Error::PinLocked))
-                && idle.len() < MOST_IDLE
+                && !matches!(result, Err(Error::PinIncorrect | Error::PinLocked))
+                && idle.len() < MAX_IDLE_SESSIONS
             {
                 idle.push(session);
             }
-            return done.map_err(code);
+            return result.map_err(to_hresult);
         }
     }
 
-    /// Gives the password once more, for the operation that has just begun.
+    /// Performs the context-specific login for the operation that was just started (CKA_ALWAYS_AUTHENTICATE).
     pub fn confirm(&self, session: &Connection) -> error::Result<()> {
-        let (_, password) = self.user(session)?;
-        if locked(&self.way).is_refused {
+        let (_, password) = self.credentials(session)?;
+        if locked(&self.state).is_password_rejected {
             return Err(Error::PinIncorrect);
         }
-        let confirmed = session.confirm(password);
-        locked(&self.way).is_refused |= confirmed == Err(Error::PinIncorrect);
-        confirmed
+        let result = session.confirm(password);
+        locked(&self.state).is_password_rejected |= result == Err(Error::PinIncorrect);
+        result
     }
 
-    /// A new session at the first host that answers.
-    fn session(&self) -> Result<Connection> {
-        let (mut way, count) = (locked(&self.way), self.slot.service.len());
-        if way.is_refused {
+    /// Opens a session on the first reachable host, starting with the one that was used last.
+    fn connect(&self) -> Result<Connection> {
+        let (mut state, count) = (locked(&self.state), self.slot.service.len());
+        if state.is_password_rejected {
             return Err(NTE_INCORRECT_PASSWORD);
         }
-        let begun = Instant::now();
+        let start_time = Instant::now();
         loop {
-            for host in (way.host..count).chain(0..way.host) {
-                match self.session_at(host) {
+            for host in (state.host..count).chain(0..state.host) {
+                match self.connect_to(host) {
                     Ok(session) => {
-                        (way.host, way.was_there) = (host, true);
+                        (state.host, state.was_reachable) = (host, true);
                         return Ok(session);
                     }
                     Err(Unreached::Refused(error)) if error != Error::DeviceRemoved => {
-                        way.is_refused = error == Error::PinIncorrect;
-                        return Err(code(error));
+                        state.is_password_rejected = error == Error::PinIncorrect;
+                        return Err(to_hresult(error));
                     }
-                    Err(why) => system::explain(format_args!("{}: {why:?}", self.slot.service[host])),
+                    Err(error) => system::debug_log(format_args!("{}: {error:?}", self.slot.service[host])),
                 }
             }
-            if !way.was_there || begun.elapsed() >= AWAY {
-                // Further calls do not wait, until a host has answered again.
-                way.was_there = false;
-                return Err(self.unreachable());
+            if !state.was_reachable || start_time.elapsed() >= FAILOVER_TIMEOUT {
+                // Later calls fail without waiting, until a host is reachable again.
+                state.was_reachable = false;
+                return Err(self.unreachable_error());
             }
-            std::thread::sleep(PAUSE);
+            std::thread::sleep(RETRY_INTERVAL);
         }
     }
 
-    /// Why no host could be reached.
-    fn unreachable(&self) -> HRESULT {
-        let is_denied = |file: &&Path| File::open(file).is_err_and(|error| place::is_denial(&error));
-        self.identity_file().filter(is_denied).map_or(NTE_DEVICE_NOT_READY, settings::denied)
+    /// Returns the error code for the case that no host could be reached.
+    fn unreachable_error(&self) -> HRESULT {
+        let is_denied = |file: &&Path| File::open(file).is_err_and(|error| windows_config::is_denial(&error));
+        self.identity_file().filter(is_denied).map_or(NTE_DEVICE_NOT_READY, settings::access_denied)
     }
 
-    fn session_at(&self, host: usize) -> std::result::Result<Connection, Unreached> {
+    fn connect_to(&self, host: usize) -> std::result::Result<Connection, Unreached> {
         let session = Connection::open(&self.slot.only_at(&self.slot.service[host]), |_| Ok(()))?;
         if self.slot.service.len() > 1 {
             session.is_one_of_several();
         }
         if self.has_pin() {
-            let (name, password) = self.user(&session).map_err(Unreached::Refused)?;
+            let (name, password) = self.credentials(&session).map_err(Unreached::Refused)?;
             session.login(Role::User, name, password).map_err(Unreached::Refused)?;
         }
         Ok(session)
     }
 
-    /// The name and the password in the PIN. One without a colon is the usual user's password.
-    fn user(&self, session: &Connection) -> error::Result<(String, Secret)> {
+    /// Splits the PIN into user name and password. A PIN without a colon is the password of the default user.
+    fn credentials(&self, session: &Connection) -> error::Result<(String, Secret)> {
         let pin = self.pin.as_deref().ok_or(Error::UserNotLoggedIn)?;
         if let Some((name, password)) = pin.split_once(':') {
             let name = name.to_owned();
-            // A wrong name must not count against the usual user, whose password may have a colon only behind their name.
+            // An unknown name must not count as a failed login of the default user. So a password that contains a colon
+            // always needs the `NAME:` prefix.
             session.user(name.clone())?.ok_or(Error::PinIncorrect)?;
             return Ok((name, password.as_bytes().into()));
         }
-        let usual = session.usual_user(Role::User)?;
-        Ok((usual.ok_or(Error::PinIncorrect)?, pin.as_bytes().into()))
+        let default_user = session.usual_user(Role::User)?;
+        Ok((default_user.ok_or(Error::PinIncorrect)?, pin.as_bytes().into()))
     }
 }
 
-/// The token's error as Windows names it.
-fn code(error: Error) -> HRESULT {
-    system::explain(error.name());
+/// Maps a token error to an `NTE_` code, and logs the original error.
+fn to_hresult(error: Error) -> HRESULT {
+    system::debug_log(error.name());
     match error {
         Error::PinIncorrect | Error::PinLenRange => NTE_INCORRECT_PASSWORD,
         Error::UserNotLoggedIn => NTE_SILENT_CONTEXT,
