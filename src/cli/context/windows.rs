@@ -1,4 +1,4 @@
-//! What stands in for `context/near.rs`: Windows has no token of its own, and its terminals hold no login.
+//! The Windows counterpart of the Linux-only part of the context. Windows has no local tokens and no per-terminal logins.
 
 use super::Context;
 use crate::identity::Held;
@@ -24,7 +24,7 @@ impl Context {
         Err(self.not_enrolled())
     }
 
-    /// The failure for a slot that names no hosts.
+    /// Returns the error for a slot that has no remote hosts configured.
     pub fn not_enrolled(&mut self) -> Failure {
         if self.config().is_ok_and(|config| config.remote.is_empty()) {
             return Failure::new("This machine is no client of a token yet.")

@@ -1,9 +1,9 @@
-//! Who can read and write the machine's configuration, and `strongroom windows grant`, which changes that.
+//! Inspects the ACLs of the machine-wide configuration, and implements `strongroom windows grant`, which changes them.
 //!
-//! Accounts are compared by their SIDs, because their names depend on the system's language.
+//! Accounts are compared by SID, because their names depend on the system's language.
 
 use super::calls::{self, Account, Permissions};
-use super::{machine, refused};
+use super::{machine, os_failure};
 use crate::Run;
 use crate::context::Context;
 use crate::output::{Answer, Failure, Outcome, notice};
@@ -20,7 +20,7 @@ const SYSTEM: &str = "S-1-5-18";
 const ADMINISTRATORS: &str = "S-1-5-32-544";
 const EVERYONE: &str = "S-1-1-0";
 /// Everyone, Local, Network, Interactive, Anonymous, Authenticated Users, Users and Guests.
-const BROAD_GROUPS: [&str; 8] =
+const ORDINARY_USER_GROUPS: [&str; 8] =
     [EVERYONE, "S-1-2-0", "S-1-5-2", "S-1-5-4", "S-1-5-7", "S-1-5-11", "S-1-5-32-545", "S-1-5-32-546"];
 
 const READ_RIGHTS: u32 = FILE_READ_DATA | GENERIC_READ | GENERIC_ALL;
@@ -37,7 +37,7 @@ const WRITE_RIGHTS: u32 = FILE_WRITE_DATA
 pub struct Grant {
     /// The account's name or SID, such as "IIS AppPool\shop" or "NT SERVICE\MSSQLSERVER".
     account: String,
-    /// Take the account's access away instead.
+    /// Revoke the account's access instead of granting it.
     #[arg(long)]
     revoke: bool,
 }
@@ -50,18 +50,18 @@ impl Run for Grant {
             )
             .next("leave --config and --slot out."));
         }
-        let account = self.account()?;
-        let file = machine::existing_configuration()?;
-        let folder = folder_of(&file);
-        let action = format!("change the permissions of {}", folder.display());
-        calls::set_read_access(folder, &account, !self.revoke).map_err(refused(&action))?;
+        let account = self.resolve_account()?;
+        let file = machine::existing_config_path()?;
+        let directory = folder_of(&file);
+        let action = format!("change the permissions of {}", directory.display());
+        calls::set_read_access(directory, &account, !self.revoke).map_err(os_failure(&action))?;
 
-        if let Ok(access) = Access::of(folder) {
+        if let Ok(access) = EffectiveAccess::read(directory) {
             if self.revoke && access.readers.iter().any(|reader| reader.sid == account.sid) {
                 return Err(Failure::new(format!(
                     "{} inherits its access to {}.",
                     account.name,
-                    folder.display()
+                    directory.display()
                 ))
                 .next(format!("stop the inheritance: {}", access.repair_command())));
             }
@@ -69,29 +69,30 @@ impl Run for Grant {
                 notice(format!("Warning: {exposure}. `strongroom doctor` says how to restrict it."));
             }
         }
-        let (Account { name, sid }, folder) = (account, folder.display().to_string());
-        let sentence = match self.revoke {
-            false => format!("{name} can read {folder}, and so use the keys."),
+        let (Account { name, sid }, directory) = (account, directory.display().to_string());
+        let message = match self.revoke {
+            false => format!("{name} can read {directory}, and so use the keys."),
             true => format!(
-                "{name} has no access of its own to {folder}. Restart its programs: they keep the keys that they have open."
+                "{name} has no access of its own to {directory}. Restart its programs: they keep the keys that they have open."
             ),
         };
         Ok(Answer::done(
-            sentence,
-            json!({ "account": name, "sid": sid, "folder": folder, "granted": !self.revoke }),
+            message,
+            json!({ "account": name, "sid": sid, "folder": directory, "granted": !self.revoke }),
         ))
     }
 }
 
 impl Grant {
-    /// The account, unless the change would expose the password or lock the administrators out.
-    fn account(&self) -> Result<Account, Failure> {
-        // icacls writes a SID with an asterisk.
-        let account = calls::account(self.account.trim_start_matches('*')).map_err(|error| {
+    /// Resolves the account. Fails if the change would expose the password to ordinary users, or lock out the system or the
+    /// administrators.
+    fn resolve_account(&self) -> Result<Account, Failure> {
+        // icacls prefixes a SID with an asterisk.
+        let account = calls::lookup_account(self.account.trim_start_matches('*')).map_err(|error| {
             Failure::new(format!("Windows does not find the account {}: {error}.", self.account))
                 .next(r#"an application pool is "IIS AppPool\NAME" and a service "NT SERVICE\NAME", once they exist."#)
         })?;
-        if !self.revoke && is_broad(&account) {
+        if !self.revoke && includes_ordinary_users(&account) {
             return Err(Failure::new(format!("With {}, any user could read the password.", account.name))
                 .next("name the service's own account."));
         }
@@ -106,53 +107,61 @@ impl Grant {
     }
 }
 
-/// Whether ordinary users are members of this group. The last case is a domain's Domain Users.
-fn is_broad(Account { sid, .. }: &Account) -> bool {
-    BROAD_GROUPS.contains(&&**sid) || sid.starts_with("S-1-5-21-") && sid.ends_with("-513")
+/// Checks whether this group includes ordinary users. The RID 513 is a domain's Domain Users group.
+fn includes_ordinary_users(Account { sid, .. }: &Account) -> bool {
+    ORDINARY_USER_GROUPS.contains(&&**sid) || sid.starts_with("S-1-5-21-") && sid.ends_with("-513")
 }
 
-/// The accounts that a file's or folder's ACL admits. Entries that deny access are not subtracted, so it may name too many.
-pub struct Access {
+/// The accounts to which the ACL of a file or directory grants access. Deny entries are ignored, so the lists may be too
+/// long.
+pub struct EffectiveAccess {
     path: PathBuf,
     readers: Vec<Account>,
-    /// With the owner, who can always change the ACL.
+    /// Includes the owner, who can always change the ACL.
     writers: Vec<Account>,
 }
 
-impl Access {
-    pub fn of(path: &Path) -> io::Result<Access> {
-        let Permissions { owner, allowed } = calls::permissions(path)?;
+impl EffectiveAccess {
+    pub fn read(path: &Path) -> io::Result<EffectiveAccess> {
+        let Permissions { owner, allowed } = calls::read_permissions(path)?;
         let allowed = match allowed {
             Some(allowed) => allowed,
-            None => vec![(calls::account(EVERYONE)?, GENERIC_ALL)],
+            None => vec![(calls::lookup_account(EVERYONE)?, GENERIC_ALL)],
         };
-        let with = |rights: u32| {
+        let accounts_with = |rights: u32| {
             allowed.iter().filter(move |(_, mask)| mask & rights != 0).map(|(account, _)| account)
         };
-        let (readers, writers) = (distinct(with(READ_RIGHTS)), distinct(with(WRITE_RIGHTS).chain(&owner)));
-        Ok(Access { path: path.to_owned(), readers, writers })
+        let (readers, writers) = (
+            unique_accounts(accounts_with(READ_RIGHTS)),
+            unique_accounts(accounts_with(WRITE_RIGHTS).chain(&owner)),
+        );
+        Ok(EffectiveAccess { path: path.to_owned(), readers, writers })
     }
 
-    /// Who can read, and who can write.
+    /// Lists the accounts with read access and those with write access.
     pub fn summary(&self) -> String {
-        format!("readable by {}; writable by {}", names(&self.readers), names(&self.writers))
+        format!("readable by {}; writable by {}", join_names(&self.readers), join_names(&self.writers))
     }
 
-    /// Says what ordinary users can do here, if anything.
+    /// Describes the access that ordinary users have, or returns `None` if they have none.
     pub fn exposure(&self) -> Option<String> {
         [("write", &self.writers), ("read", &self.readers)].into_iter().find_map(|(verb, accounts)| {
-            let groups = distinct(accounts.iter().filter(|account| is_broad(account)));
-            (!groups.is_empty()).then(|| format!("{} can {verb} {}", names(&groups), self.path.display()))
+            let groups = unique_accounts(accounts.iter().filter(|account| includes_ordinary_users(account)));
+            (!groups.is_empty())
+                .then(|| format!("{} can {verb} {}", join_names(&groups), self.path.display()))
         })
     }
 
-    /// The command line that shuts ordinary users out. A file gets its folder's permissions.
+    /// Returns the `icacls` command that removes the access of ordinary users. A file is reset to inherit from its
+    /// directory.
     pub fn repair_command(&self) -> String {
         let path = self.path.display();
         if !self.path.is_dir() {
             return format!("icacls \"{path}\" /reset");
         }
-        let groups = distinct(self.readers.iter().chain(&self.writers).filter(|account| is_broad(account)));
+        let groups = unique_accounts(
+            self.readers.iter().chain(&self.writers).filter(|account| includes_ordinary_users(account)),
+        );
         let removals: Vec<String> = groups.iter().map(|group| format!(" /remove:g *{}", group.sid)).collect();
         format!(
             "icacls \"{path}\" /inheritance:r /grant:r \"*{SYSTEM}:(OI)(CI)F\" \"*{ADMINISTRATORS}:(OI)(CI)F\"{}",
@@ -161,14 +170,14 @@ impl Access {
     }
 }
 
-fn distinct<'a>(accounts: impl Iterator<Item = &'a Account>) -> Vec<Account> {
+fn unique_accounts<'a>(accounts: impl Iterator<Item = &'a Account>) -> Vec<Account> {
     let mut accounts: Vec<Account> = accounts.cloned().collect();
     accounts.sort_by(|one, other| one.sid.cmp(&other.sid));
     accounts.dedup_by(|one, other| one.sid == other.sid);
     accounts
 }
 
-fn names(accounts: &[Account]) -> String {
+fn join_names(accounts: &[Account]) -> String {
     let names: Vec<&str> = accounts.iter().map(|account| &*account.name).collect();
     if names.is_empty() { "nobody".to_owned() } else { names.join(", ") }
 }

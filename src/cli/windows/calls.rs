@@ -1,4 +1,5 @@
-//! The calls into Windows. Each function takes and returns Rust's values, and no pointer outlives it.
+//! Safe wrappers for the Win32 functions that the command calls. They take and return Rust values, and no raw pointer
+//! escapes.
 #![allow(unsafe_code)]
 
 use std::ffi::{OsStr, c_void};
@@ -21,10 +22,10 @@ use windows_sys::Win32::Storage::FileSystem::{
 };
 use windows_sys::core::BOOL;
 
-/// Registers a key storage provider, in the place of one with the same name. It comes last in Windows' list, so it is nobody's
-/// default.
+/// Registers a key storage provider, replacing any of the same name. It gets the lowest priority, so it never becomes the
+/// default provider.
 pub fn register(provider: &str, image: &str) -> Result<()> {
-    let (provider, mut image) = (wide(provider), wide(image));
+    let (provider, mut image) = (to_wide(provider), to_wide(image));
     let mut functions = [NCRYPT_KEY_STORAGE_ALGORITHM.cast_mut()];
     let mut interface = CRYPT_INTERFACE_REG {
         dwInterface: NCRYPT_KEY_STORAGE_INTERFACE,
@@ -39,10 +40,10 @@ pub fn register(provider: &str, image: &str) -> Result<()> {
         rgpInterfaces: interfaces.as_mut_ptr(),
     };
     let registration = CRYPT_PROVIDER_REG { pUM: &raw mut image, ..Default::default() };
-    // SAFETY: the texts end with a zero, and each list has the one item that its count says. Windows only reads them.
+    // SAFETY: the strings are null-terminated, and each array has one element, as its count states. Windows only reads them.
     unsafe {
-        status(BCryptRegisterProvider(provider.as_ptr(), CRYPT_OVERWRITE, &registration))?;
-        status(BCryptAddContextFunctionProvider(
+        check_ntstatus(BCryptRegisterProvider(provider.as_ptr(), CRYPT_OVERWRITE, &registration))?;
+        check_ntstatus(BCryptAddContextFunctionProvider(
             CRYPT_LOCAL,
             null(),
             NCRYPT_KEY_STORAGE_INTERFACE,
@@ -53,32 +54,32 @@ pub fn register(provider: &str, image: &str) -> Result<()> {
     }
 }
 
-/// False if the provider was not registered.
+/// Unregisters a key storage provider. Returns false if it was not registered.
 pub fn unregister(provider: &str) -> Result<bool> {
-    let provider = wide(provider);
-    let was_there = |code| match code {
+    let provider = to_wide(provider);
+    let was_registered = |code| match code {
         STATUS_NOT_FOUND | STATUS_OBJECT_NAME_NOT_FOUND => Ok(false),
-        code => status(code).map(|()| true),
+        code => check_ntstatus(code).map(|()| true),
     };
-    // SAFETY: the texts end with a zero.
+    // SAFETY: the strings are null-terminated.
     unsafe {
-        was_there(BCryptRemoveContextFunctionProvider(
+        was_registered(BCryptRemoveContextFunctionProvider(
             CRYPT_LOCAL,
             null(),
             NCRYPT_KEY_STORAGE_INTERFACE,
             NCRYPT_KEY_STORAGE_ALGORITHM,
             provider.as_ptr(),
         ))?;
-        was_there(BCryptUnregisterProvider(provider.as_ptr()))
+        was_registered(BCryptUnregisterProvider(provider.as_ptr()))
     }
 }
 
-/// Opens a key storage provider as programs do, and closes it.
+/// Checks that applications can open a key storage provider, by opening and closing it.
 pub fn open_provider(provider: &str) -> Result<()> {
     let mut handle = 0;
-    // SAFETY: the text ends with a zero. The handle is freed once, and only if there is one.
+    // SAFETY: the name is null-terminated. The handle is freed once, and only if it was opened.
     unsafe {
-        match NCryptOpenStorageProvider(&mut handle, wide(provider).as_ptr(), 0) {
+        match NCryptOpenStorageProvider(&mut handle, to_wide(provider).as_ptr(), 0) {
             0 => NCryptFreeObject(handle),
             code => return Err(Error::from_raw_os_error(code)),
         };
@@ -86,15 +87,15 @@ pub fn open_provider(provider: &str) -> Result<()> {
     Ok(())
 }
 
-/// Adds a certificate to the store MY, with the provider and the name of its key. One that is there already keeps its other
-/// properties.
-pub fn add_certificate(der: &[u8], (provider, key): (&str, &str), of_machine: bool) -> Result<()> {
-    let (mut provider, mut key, name) = (wide(provider), wide(key), wide("MY"));
-    let (place, flags) = match of_machine {
+/// Adds a certificate to the personal (`MY`) store, linked to a provider and a key name. A certificate that is already in
+/// the store keeps its other properties.
+pub fn add_certificate(der: &[u8], (provider, key): (&str, &str), is_machine_store: bool) -> Result<()> {
+    let (mut provider, mut key, name) = (to_wide(provider), to_wide(key), to_wide("MY"));
+    let (location, flags) = match is_machine_store {
         true => (CERT_SYSTEM_STORE_LOCAL_MACHINE, CRYPT_MACHINE_KEYSET),
         false => (CERT_SYSTEM_STORE_CURRENT_USER, 0),
     };
-    // The provider's type and the key's spec are 0, which means CNG.
+    // The provider type and the key spec are 0, which selects CNG.
     let link = CRYPT_KEY_PROV_INFO {
         pwszContainerName: key.as_mut_ptr(),
         pwszProvName: provider.as_mut_ptr(),
@@ -102,37 +103,43 @@ pub fn add_certificate(der: &[u8], (provider, key): (&str, &str), of_machine: bo
         ..Default::default()
     };
     let length = u32::try_from(der.len()).map_err(Error::other)?;
-    // SAFETY: the text ends with a zero.
-    let store = unsafe { CertOpenStore(CERT_STORE_PROV_SYSTEM_W, 0, 0, place, name.as_ptr().cast()) };
-    done((!store.is_null()).into())?;
-    // SAFETY: `der` has this length, and the texts of `link` end with a zero. The certificate is used only if there is one. It
-    // and the open store are given back once.
+    // SAFETY: the string is null-terminated.
+    let store = unsafe { CertOpenStore(CERT_STORE_PROV_SYSTEM_W, 0, 0, location, name.as_ptr().cast()) };
+    check_bool((!store.is_null()).into())?;
+    // SAFETY: `der` has this length, and the strings in `link` are null-terminated. The certificate context is used only if
+    // it is not null. The context and the store are each released once.
     unsafe {
-        let linked = |certificate: *mut CERT_CONTEXT| {
+        let add_linked = |certificate: *mut CERT_CONTEXT| {
             let (property, inherit) =
                 (CERT_KEY_PROV_INFO_PROP_ID, CERT_STORE_ADD_REPLACE_EXISTING_INHERIT_PROPERTIES);
-            done(CertSetCertificateContextProperty(certificate, property, 0, (&raw const link).cast()))?;
+            check_bool(CertSetCertificateContextProperty(
+                certificate,
+                property,
+                0,
+                (&raw const link).cast(),
+            ))?;
             let mut stored = null_mut();
-            done(CertAddCertificateContextToStore(store, certificate, inherit, &mut stored))?;
+            check_bool(CertAddCertificateContextToStore(store, certificate, inherit, &mut stored))?;
             // The stored certificate may have inherited an older link.
             let relinked =
-                done(CertSetCertificateContextProperty(stored, property, 0, (&raw const link).cast()));
+                check_bool(CertSetCertificateContextProperty(stored, property, 0, (&raw const link).cast()));
             CertFreeCertificateContext(stored);
             relinked
         };
         let certificate = CertCreateCertificateContext(X509_ASN_ENCODING, der.as_ptr(), length);
-        let added = done((!certificate.is_null()).into()).and_then(|()| linked(certificate));
+        let added = check_bool((!certificate.is_null()).into()).and_then(|()| add_linked(certificate));
         CertFreeCertificateContext(certificate);
-        // Windows has stored the change already, and may refuse this call. Wine needs it to store a replaced certificate.
+        // Windows has already persisted the change, and may reject this call. Wine needs it to persist a replaced
+        // certificate.
         CertControlStore(store, CERT_STORE_CTRL_COMMIT_FORCE_FLAG, CERT_STORE_CTRL_COMMIT, null());
         CertCloseStore(store, 0);
         added
     }
 }
 
-/// Writes a generic credential as `cmdkey /generic` does. It stays on this machine.
+/// Writes a generic credential, as `cmdkey /generic` does. It does not roam to other machines.
 pub fn write_credential(target: &str, user: &str, password: &str) -> Result<()> {
-    let (mut target, mut user) = (wide(target), wide(user));
+    let (mut target, mut user) = (to_wide(target), to_wide(user));
     let mut blob: Vec<u8> = password.encode_utf16().flat_map(u16::to_le_bytes).collect();
     let credential = CREDENTIALW {
         Type: CRED_TYPE_GENERIC,
@@ -143,29 +150,29 @@ pub fn write_credential(target: &str, user: &str, password: &str) -> Result<()> 
         Persist: CRED_PERSIST_LOCAL_MACHINE,
         ..Default::default()
     };
-    // SAFETY: the texts end with a zero, and the blob has this length.
-    done(unsafe { CredWriteW(&credential, 0) })
+    // SAFETY: the strings are null-terminated, and the blob has the stated length.
+    check_bool(unsafe { CredWriteW(&credential, 0) })
 }
 
-/// False if there was none.
+/// Deletes a generic credential. Returns false if it did not exist.
 pub fn delete_credential(target: &str) -> Result<bool> {
-    let target = wide(target);
-    // SAFETY: the text ends with a zero.
-    match done(unsafe { CredDeleteW(target.as_ptr(), CRED_TYPE_GENERIC, 0) }) {
+    let target = to_wide(target);
+    // SAFETY: the string is null-terminated.
+    match check_bool(unsafe { CredDeleteW(target.as_ptr(), CRED_TYPE_GENERIC, 0) }) {
         Err(error) if error.raw_os_error() == Some(ERROR_NOT_FOUND as i32) => Ok(false),
         deleted => deleted.map(|()| true),
     }
 }
 
-/// The user's name in a generic credential, if there is one.
+/// Returns the user name of a generic credential, or `None` if the credential cannot be read.
 pub fn credential_user(target: &str) -> Option<String> {
     let mut found = null_mut();
-    // SAFETY: the text ends with a zero. Windows gives a credential whose name is null or ends with a zero, and whose blob is
-    // null or has the length that it says. It is ours until it is freed.
+    // SAFETY: the target is null-terminated. In the returned credential, the user name is null or null-terminated, and the
+    // blob is null or has the stated length. It is exclusively ours until `CredFree`.
     unsafe {
-        done(CredReadW(wide(target).as_ptr(), CRED_TYPE_GENERIC, 0, &mut found)).ok()?;
+        check_bool(CredReadW(to_wide(target).as_ptr(), CRED_TYPE_GENERIC, 0, &mut found)).ok()?;
         let CREDENTIALW { UserName: name, CredentialBlob: blob, CredentialBlobSize: length, .. } = *found;
-        let name = narrow(name);
+        let name = from_wide(name);
         if !blob.is_null() {
             blob.write_bytes(0, length as usize);
         }
@@ -174,15 +181,15 @@ pub fn credential_user(target: &str) -> Option<String> {
     }
 }
 
-/// Replaces a file by another one, which gets its rights.
+/// Replaces `old` with `new`, preserving the ACL of `old`.
 pub fn replace_file(old: &Path, new: &Path) -> Result<()> {
-    let (old, new) = (wide(old), wide(new));
-    // SAFETY: the texts end with a zero, and the other pointers may be null.
-    done(unsafe { ReplaceFileW(old.as_ptr(), new.as_ptr(), null(), 0, null(), null()) })
+    let (old, new) = (to_wide(old), to_wide(new));
+    // SAFETY: the paths are null-terminated, and the other pointers are optional.
+    check_bool(unsafe { ReplaceFileW(old.as_ptr(), new.as_ptr(), null(), 0, null(), null()) })
 }
 
-/// False for a pipe, a console or a device.
-pub fn is_on_disk(file: &File) -> bool {
+/// Checks for a disk file, as opposed to a pipe, a console or a device.
+pub fn is_disk_file(file: &File) -> bool {
     // SAFETY: the handle is open.
     unsafe { GetFileType(file.as_raw_handle()) == FILE_TYPE_DISK }
 }
@@ -190,31 +197,31 @@ pub fn is_on_disk(file: &File) -> bool {
 /// An account or a group.
 #[derive(Clone)]
 pub struct Account {
-    /// As `S-1-5-18`.
+    /// The SID in string form, such as `S-1-5-18`.
     pub sid: String,
-    /// As `NT AUTHORITY\SYSTEM`, in the system's language. The SID if the account has no name any more.
+    /// The localised name, such as `NT AUTHORITY\SYSTEM`, or the SID if it no longer resolves to a name.
     pub name: String,
 }
 
-/// The owner of a file or folder, and whom its access control list (ACL) allows what.
+/// The owner and the access control list (ACL) of a file or directory.
 pub struct Permissions {
     pub owner: Option<Account>,
     /// The entries that allow access, with their access masks. `None` if there is no ACL, which allows everything to everyone.
     pub allowed: Option<Vec<(Account, u32)>>,
 }
 
-/// The account with this name or SID.
-pub fn account(name: &str) -> Result<Account> {
+/// Looks up an account by name or SID.
+pub fn lookup_account(name: &str) -> Result<Account> {
     if let Ok(sid) = parse_sid(name) {
-        // SAFETY: Windows made this SID.
-        return unsafe { describe(sid.0) };
+        // SAFETY: `parse_sid` returns a valid SID.
+        return unsafe { account_from_sid(sid.0) };
     }
-    let (mut sid, mut domain, mut kind) = ([0_u32; MAX_SID_BYTES / 4], [0; MAX_NAME_UNITS], 0);
-    let (mut sid_size, mut domain_size) = (MAX_SID_BYTES as u32, MAX_NAME_UNITS as u32);
-    let (name, sid, domain) = (wide(name), sid.as_mut_ptr().cast(), domain.as_mut_ptr());
-    // SAFETY: the name ends with a zero, and the buffers have these sizes. On success, `sid` holds a SID.
+    let (mut sid, mut domain, mut kind) = ([0_u32; MAX_SID_BYTES / 4], [0; MAX_NAME_LENGTH], 0);
+    let (mut sid_size, mut domain_size) = (MAX_SID_BYTES as u32, MAX_NAME_LENGTH as u32);
+    let (name, sid, domain) = (to_wide(name), sid.as_mut_ptr().cast(), domain.as_mut_ptr());
+    // SAFETY: the name is null-terminated, and the buffers have the stated sizes. On success, `sid` holds a valid SID.
     unsafe {
-        done(LookupAccountNameW(
+        check_bool(LookupAccountNameW(
             null(),
             name.as_ptr(),
             sid,
@@ -223,24 +230,24 @@ pub fn account(name: &str) -> Result<Account> {
             &mut domain_size,
             &mut kind,
         ))?;
-        describe(sid)
+        account_from_sid(sid)
     }
 }
 
-/// Reads the permissions of a file or folder.
-pub fn permissions(path: &Path) -> Result<Permissions> {
+/// Reads the permissions of a file or directory.
+pub fn read_permissions(path: &Path) -> Result<Permissions> {
     const ACCESS_ALLOWED_ACE_TYPE: u8 = 0;
-    let security = Security::read(path)?;
+    let security = SecurityDescriptor::read(path)?;
     let entry = |index| {
         let mut entry = null_mut();
-        // SAFETY: the index is within the ACL. Each entry begins with a header, whose type says what follows.
+        // SAFETY: the index is within the ACL. Each entry begins with a header, whose type determines the entry's layout.
         unsafe {
-            done(GetAce(security.acl, index, &mut entry))?;
+            check_bool(GetAce(security.acl, index, &mut entry))?;
             if (*entry.cast::<ACE_HEADER>()).AceType != ACCESS_ALLOWED_ACE_TYPE {
                 return Ok(None);
             }
             let entry = entry.cast::<ACCESS_ALLOWED_ACE>();
-            Ok(Some((describe((&raw mut (*entry).SidStart).cast())?, (*entry).Mask)))
+            Ok(Some((account_from_sid((&raw mut (*entry).SidStart).cast())?, (*entry).Mask)))
         }
     };
     let entries = |acl: &ACL| {
@@ -249,15 +256,17 @@ pub fn permissions(path: &Path) -> Result<Permissions> {
     // SAFETY: each pointer is null, or points into the descriptor.
     unsafe {
         Ok(Permissions {
-            owner: (!security.owner.is_null()).then(|| describe(security.owner)).transpose()?,
+            owner: (!security.owner.is_null()).then(|| account_from_sid(security.owner)).transpose()?,
             allowed: security.acl.as_ref().map(entries).transpose()?,
         })
     }
 }
 
-/// Lets an account read a folder and the files in it, or removes the account's own entries from the folder's ACL.
-pub fn set_read_access(folder: &Path, account: &Account, is_allowed: bool) -> Result<()> {
-    let (security, sid, folder) = (Security::read(folder)?, parse_sid(&account.sid)?, wide(folder));
+/// Grants an account read access to a directory and its files, or removes the account's explicit entries from the
+/// directory's ACL.
+pub fn set_read_access(directory: &Path, account: &Account, is_allowed: bool) -> Result<()> {
+    let (security, sid, directory) =
+        (SecurityDescriptor::read(directory)?, parse_sid(&account.sid)?, to_wide(directory));
     let entry = EXPLICIT_ACCESS_W {
         grfAccessPermissions: FILE_GENERIC_READ | FILE_GENERIC_EXECUTE,
         grfAccessMode: if is_allowed { GRANT_ACCESS } else { REVOKE_ACCESS },
@@ -267,24 +276,24 @@ pub fn set_read_access(folder: &Path, account: &Account, is_allowed: bool) -> Re
     let (mut acl, mut control, mut revision) = (null_mut(), 0, 0);
     // SAFETY: the descriptor, its ACL and the SID live until the function returns. Windows allocates the new ACL.
     unsafe {
-        done(GetSecurityDescriptorControl(security.descriptor.0, &mut control, &mut revision))?;
-        win32(SetEntriesInAclW(1, &entry, security.acl, &mut acl))?;
+        check_bool(GetSecurityDescriptorControl(security.descriptor.0, &mut control, &mut revision))?;
+        check_error_code(SetEntriesInAclW(1, &entry, security.acl, &mut acl))?;
     }
     let acl = LocalMemory(acl.cast());
-    // Without this flag the folder could inherit from ProgramData again, which all users can read.
+    // Without this flag, the directory could again inherit from ProgramData, which all users can read.
     let protected = if control & SE_DACL_PROTECTED == 0 { 0 } else { PROTECTED_DACL_SECURITY_INFORMATION };
     let (parts, none) = (DACL_SECURITY_INFORMATION | protected, null_mut());
-    // SAFETY: the name ends with a zero, and `parts` names only the ACL.
-    win32(unsafe {
-        SetNamedSecurityInfoW(folder.as_ptr(), SE_FILE_OBJECT, parts, none, none, acl.0.cast(), null())
+    // SAFETY: the path is null-terminated, and `parts` selects only the DACL.
+    check_error_code(unsafe {
+        SetNamedSecurityInfoW(directory.as_ptr(), SE_FILE_OBJECT, parts, none, none, acl.0.cast(), null())
     })
 }
 
-/// Creates a folder with a security descriptor in SDDL.
-pub fn create_folder(folder: &Path, sddl: &str) -> Result<()> {
-    let (sddl, mut descriptor) = (wide(sddl), LocalMemory(null_mut()));
-    // SAFETY: the text ends with a zero. Windows allocates the descriptor.
-    done(unsafe {
+/// Creates a directory with a security descriptor that is given in SDDL.
+pub fn create_directory(directory: &Path, sddl: &str) -> Result<()> {
+    let (sddl, mut descriptor) = (to_wide(sddl), LocalMemory(null_mut()));
+    // SAFETY: the string is null-terminated. Windows allocates the descriptor.
+    check_bool(unsafe {
         ConvertStringSecurityDescriptorToSecurityDescriptorW(
             sddl.as_ptr(),
             SDDL_REVISION_1,
@@ -297,44 +306,46 @@ pub fn create_folder(folder: &Path, sddl: &str) -> Result<()> {
         lpSecurityDescriptor: descriptor.0,
         bInheritHandle: 0,
     };
-    // SAFETY: the name ends with a zero, and the descriptor lives until the function returns.
-    match done(unsafe { CreateDirectoryW(wide(folder).as_ptr(), &attributes) }) {
-        // The caller is not a member of the group that is to own the folder.
-        Err(error) if error.raw_os_error() == Some(ERROR_INVALID_OWNER as i32) => win32(ERROR_ACCESS_DENIED),
+    // SAFETY: the path is null-terminated, and the descriptor lives until the function returns.
+    match check_bool(unsafe { CreateDirectoryW(to_wide(directory).as_ptr(), &attributes) }) {
+        // The caller is not a member of the group that would own the directory.
+        Err(error) if error.raw_os_error() == Some(ERROR_INVALID_OWNER as i32) => {
+            check_error_code(ERROR_ACCESS_DENIED)
+        }
         created => created,
     }
 }
 
 /// SECURITY_MAX_SID_SIZE.
 const MAX_SID_BYTES: usize = 68;
-/// Room for the name of an account or a domain, which has at most 256 characters.
-const MAX_NAME_UNITS: usize = 512;
+/// The buffer size for an account or domain name, in UTF-16 code units. Such names have at most 256 characters.
+const MAX_NAME_LENGTH: usize = 512;
 
-/// Null, or memory that Windows allocated for the caller to free with LocalFree.
+/// Owns memory that Windows allocated and that must be freed with `LocalFree`. The pointer may be null.
 struct LocalMemory(*mut c_void);
 
 impl Drop for LocalMemory {
     fn drop(&mut self) {
-        // SAFETY: see the type. LocalFree ignores null.
+        // SAFETY: guaranteed by the type's invariant. `LocalFree` ignores null.
         unsafe { LocalFree(self.0) };
     }
 }
 
 /// A file's security descriptor. `owner` and `acl` are null, or point into it.
-struct Security {
+struct SecurityDescriptor {
     descriptor: LocalMemory,
     owner: PSID,
     acl: *mut ACL,
 }
 
-impl Security {
-    fn read(path: &Path) -> Result<Security> {
+impl SecurityDescriptor {
+    fn read(path: &Path) -> Result<SecurityDescriptor> {
         let mut security =
-            Security { descriptor: LocalMemory(null_mut()), owner: null_mut(), acl: null_mut() };
-        let Security { descriptor: LocalMemory(descriptor), owner, acl } = &mut security;
-        let (path, parts) = (wide(path), OWNER_SECURITY_INFORMATION | DACL_SECURITY_INFORMATION);
-        // SAFETY: the name ends with a zero, and there is a place for each part that is requested.
-        win32(unsafe {
+            SecurityDescriptor { descriptor: LocalMemory(null_mut()), owner: null_mut(), acl: null_mut() };
+        let SecurityDescriptor { descriptor: LocalMemory(descriptor), owner, acl } = &mut security;
+        let (path, parts) = (to_wide(path), OWNER_SECURITY_INFORMATION | DACL_SECURITY_INFORMATION);
+        // SAFETY: the path is null-terminated, and each requested part has a valid output pointer.
+        check_error_code(unsafe {
             GetNamedSecurityInfoW(
                 path.as_ptr(),
                 SE_FILE_OBJECT,
@@ -351,68 +362,68 @@ impl Security {
 }
 
 fn parse_sid(text: &str) -> Result<LocalMemory> {
-    // Windows would also take the two-letter aliases of SDDL, which may be the names of accounts.
+    // Windows would also accept the two-letter SDDL aliases, which could be account names.
     if !text.starts_with("S-1-") {
         return Err(std::io::ErrorKind::InvalidInput.into());
     }
     let mut sid = LocalMemory(null_mut());
-    // SAFETY: the text ends with a zero. Windows allocates the SID.
-    done(unsafe { ConvertStringSidToSidW(wide(text).as_ptr(), &mut sid.0) })?;
+    // SAFETY: the string is null-terminated. Windows allocates the SID.
+    check_bool(unsafe { ConvertStringSidToSidW(to_wide(text).as_ptr(), &mut sid.0) })?;
     Ok(sid)
 }
 
 /// # Safety
 /// `sid` points to a valid SID.
-unsafe fn describe(sid: PSID) -> Result<Account> {
-    let (mut name, mut domain, mut text) = ([0; MAX_NAME_UNITS], [0; MAX_NAME_UNITS], null_mut());
-    let (mut name_size, mut domain_size, mut kind) = (MAX_NAME_UNITS as u32, MAX_NAME_UNITS as u32, 0);
+unsafe fn account_from_sid(sid: PSID) -> Result<Account> {
+    let (mut name, mut domain, mut text) = ([0; MAX_NAME_LENGTH], [0; MAX_NAME_LENGTH], null_mut());
+    let (mut name_size, mut domain_size, mut kind) = (MAX_NAME_LENGTH as u32, MAX_NAME_LENGTH as u32, 0);
     let (name, domain) = (name.as_mut_ptr(), domain.as_mut_ptr());
-    // SAFETY: the buffers have these sizes, and Windows ends each text with a zero. It allocates the SID's text.
+    // SAFETY: the buffers have the stated sizes, and Windows null-terminates each string. It allocates the SID string.
     unsafe {
-        done(ConvertSidToStringSidW(sid, &mut text))?;
+        check_bool(ConvertSidToStringSidW(sid, &mut text))?;
         let text = LocalMemory(text.cast());
         let is_known =
             LookupAccountSidW(null(), sid, name, &mut name_size, domain, &mut domain_size, &mut kind) != 0;
-        let sid = narrow(text.0.cast());
-        let name = match (is_known, narrow(domain)) {
+        let sid = from_wide(text.0.cast());
+        let name = match (is_known, from_wide(domain)) {
             (false, _) => sid.clone(),
-            (true, domain) if domain.is_empty() => narrow(name),
-            (true, domain) => format!(r"{domain}\{}", narrow(name)),
+            (true, domain) if domain.is_empty() => from_wide(name),
+            (true, domain) => format!(r"{domain}\{}", from_wide(name)),
         };
         Ok(Account { sid, name })
     }
 }
 
 /// # Safety
-/// `text` is null, or ends with a zero.
-unsafe fn narrow(text: *const u16) -> String {
-    // SAFETY: nothing after the zero is read.
+/// `text` is null, or points to a null-terminated string.
+unsafe fn from_wide(text: *const u16) -> String {
+    // SAFETY: reading stops at the terminator.
     let units =
         (0..).map_while(|at| (!text.is_null()).then(|| unsafe { *text.add(at) }).filter(|unit| *unit != 0));
     String::from_utf16_lossy(&units.collect::<Vec<_>>())
 }
 
-fn win32(code: WIN32_ERROR) -> Result<()> {
+fn check_error_code(code: WIN32_ERROR) -> Result<()> {
     if code == 0 { Ok(()) } else { Err(Error::from_raw_os_error(code as i32)) }
 }
 
-/// UTF-16 with a zero at its end.
-fn wide(text: impl AsRef<OsStr>) -> Vec<u16> {
+/// Encodes a string as null-terminated UTF-16.
+fn to_wide(text: impl AsRef<OsStr>) -> Vec<u16> {
     text.as_ref().encode_wide().chain([0]).collect()
 }
 
-fn done(result: BOOL) -> Result<()> {
+fn check_bool(result: BOOL) -> Result<()> {
     if result != 0 {
         return Ok(());
     }
     let error = Error::last_os_error();
-    // Stores of certificates have a code of their own for this.
+    // Certificate stores report a denial as an HRESULT instead of a Win32 error code.
     let is_denied = error.raw_os_error() == Some(E_ACCESSDENIED);
     Err(if is_denied { Error::from_raw_os_error(ERROR_ACCESS_DENIED as i32) } else { error })
 }
 
-fn status(code: NTSTATUS) -> Result<()> {
-    // SAFETY: it only translates a number.
+fn check_ntstatus(code: NTSTATUS) -> Result<()> {
+    // SAFETY: `RtlNtStatusToDosError` takes no pointers.
     if code >= 0 {
         Ok(())
     } else {

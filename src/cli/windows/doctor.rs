@@ -1,7 +1,8 @@
-//! What `strongroom doctor` checks on Windows: the provider, this account's password, and the setup that services use.
+//! The Windows checks of `strongroom doctor`: the key storage provider, this account's stored password, and the machine-wide
+//! setup that services use.
 
-use super::access::Access;
-use super::{CREDENTIAL, IMAGE, calls, machine};
+use super::access::EffectiveAccess;
+use super::{CREDENTIAL_TARGET, PROVIDER_DLL, calls, machine};
 use crate::context::unreached;
 use crate::doctor::Finding;
 use std::fs::File;
@@ -11,15 +12,15 @@ use strongroom_base::error::Error;
 use strongroom_base::path::folder_of;
 use strongroom_client::admin::Session;
 use strongroom_crypto::Secret;
-use strongroom_model::config::windows::{self as place, PROVIDER};
+use strongroom_model::config::windows::{self as windows_config, PROVIDER};
 use strongroom_model::config::{Config, RemoteSlot};
 use strongroom_model::token::Role;
 
-const CONFIGURATION: &str = "machine: configuration";
-const PASSWORD: &str = "machine: password";
-const ACCESS: &str = "machine: access";
+const CONFIGURATION_CHECK: &str = "machine: configuration";
+const PASSWORD_CHECK: &str = "machine: password";
+const ACCESS_CHECK: &str = "machine: access";
 
-const STORE_PASSWORD: &str = "Run `strongroom windows password --machine NAME` as an administrator.";
+const STORE_PASSWORD_ADVICE: &str = "Run `strongroom windows password --machine NAME` as an administrator.";
 
 pub fn findings() -> Vec<Finding> {
     let provider = match calls::open_provider(PROVIDER) {
@@ -27,56 +28,56 @@ pub fn findings() -> Vec<Finding> {
         Err(error) => Finding::look(
             "provider",
             format!("Windows does not open the {PROVIDER}: {error}"),
-            format!("Put {IMAGE} into the system folder, and run `strongroom windows register`."),
+            format!("Put {PROVIDER_DLL} into the system folder, and run `strongroom windows register`."),
         ),
     };
-    let password = match calls::credential_user(CREDENTIAL) {
+    let password = match calls::credential_user(CREDENTIAL_TARGET) {
         Some(name) => Finding::ok("password", format!("this account keeps that of {name}")),
         None => Finding::none("password", "this account keeps none"),
     };
     let mut findings = vec![provider, password];
-    findings.extend(place::of_machine().iter().flat_map(|file| check_machine(file)));
+    findings.extend(windows_config::of_machine().iter().flat_map(|file| check_machine(file)));
     findings
 }
 
-/// Checks the machine's configuration, whichever one this account uses.
+/// Checks the machine-wide configuration, even if this account uses another one.
 fn check_machine(file: &Path) -> Vec<Finding> {
     let path = file.display();
-    let in_use = place::find().filter(|used| used != file);
+    let in_use = windows_config::find().filter(|used| used != file);
     match File::open(file) {
         Ok(_) => {}
         Err(error) if error.kind() == ErrorKind::NotFound => {
             let found = "none: services and TLS need `strongroom enroll --machine LINE`";
-            return vec![Finding::none(CONFIGURATION, found)];
+            return vec![Finding::none(CONFIGURATION_CHECK, found)];
         }
-        // That is as it should be for a person with an enrolment of their own.
-        Err(error) if place::is_denial(&error) && in_use.is_some() => {
+        // This is expected for a user who has a personal enrolment.
+        Err(error) if windows_config::is_denial(&error) && in_use.is_some() => {
             return vec![Finding::none(
-                CONFIGURATION,
+                CONFIGURATION_CHECK,
                 format!("access to {path} is denied: an administrator can check it"),
             )];
         }
         Err(error) => {
             let next = "Run this as an administrator. `strongroom windows grant ACCOUNT` admits a service's account, and \
                         `strongroom enroll LINE` gives a person their own configuration.";
-            return vec![Finding::look(CONFIGURATION, format!("{path} cannot be read: {error}"), next)];
+            return vec![Finding::look(CONFIGURATION_CHECK, format!("{path} cannot be read: {error}"), next)];
         }
     }
     let config = Config::read(file).ok();
     let slot = config.as_ref().and_then(machine::provider_slot);
-    let password_file = place::password_file(file);
+    let password_file = windows_config::password_file(file);
     let mut findings = match slot {
         Some(slot) => {
             let shadowed =
                 in_use.map(|used| format!("; this account's programs use {} instead", used.display()));
             let found =
                 format!("{path}: slot {} at {}{}", slot.id, slot.place(), shadowed.unwrap_or_default());
-            vec![Finding::ok(CONFIGURATION, found), check_password(slot, &password_file)]
+            vec![Finding::ok(CONFIGURATION_CHECK, found), check_password(slot, &password_file)]
         }
         None => {
-            let fault = if config.is_some() { "names no hosts" } else { "cannot be used" };
+            let problem = if config.is_some() { "names no hosts" } else { "cannot be used" };
             let next = "Correct it, or run `strongroom enroll --machine LINE`.";
-            vec![Finding::look(CONFIGURATION, format!("{path} {fault}"), next)]
+            vec![Finding::look(CONFIGURATION_CHECK, format!("{path} {problem}"), next)]
         }
     };
     let files = [Some(file), Some(&password_file), slot.and_then(|slot| slot.identity.as_deref())];
@@ -84,53 +85,58 @@ fn check_machine(file: &Path) -> Vec<Finding> {
     findings
 }
 
-/// Logs in as a service would. Repeating the check locks nobody: the token counts each wrong password once.
+/// Logs in with the password file, as a service would. Repeating the check cannot lock the user out, because the token
+/// counts each distinct wrong password only once.
 fn check_password(slot: &RemoteSlot, file: &Path) -> Finding {
     let path = file.display();
-    let pin = match place::read_pin(file) {
+    let pin = match windows_config::read_pin(file) {
         Ok(Some(pin)) => zeroize::Zeroizing::new(pin),
         Ok(None) => {
             return Finding::look(
-                PASSWORD,
+                PASSWORD_CHECK,
                 format!("{path} does not exist, so services cannot log in"),
-                STORE_PASSWORD,
+                STORE_PASSWORD_ADVICE,
             );
         }
         Err(error) => {
-            return Finding::look(PASSWORD, format!("{path} cannot be used: {error}"), STORE_PASSWORD);
+            return Finding::look(
+                PASSWORD_CHECK,
+                format!("{path} cannot be used: {error}"),
+                STORE_PASSWORD_ADVICE,
+            );
         }
     };
     let session = match Session::connect(slot) {
         Ok(session) => session,
-        Err(why) => {
-            let (found, next) = unreached(slot, &why).words();
-            return Finding::look(PASSWORD, format!("{path} was not tried. {found}"), next);
+        Err(error) => {
+            let (found, next) = unreached(slot, &error).words();
+            return Finding::look(PASSWORD_CHECK, format!("{path} was not tried. {found}"), next);
         }
     };
     match log_in(&session, &pin) {
-        Ok(name) => Finding::ok(PASSWORD, format!("{path} logs in as {name}")),
+        Ok(name) => Finding::ok(PASSWORD_CHECK, format!("{path} logs in as {name}")),
         Err(Error::PinIncorrect | Error::PinLenRange) => {
             let hint = if pin.trim() == *pin { "" } else { ", which begins or ends with white space" };
             Finding::wrong(
-                PASSWORD,
+                PASSWORD_CHECK,
                 format!("the token refuses the name or password in {path}{hint}"),
-                STORE_PASSWORD,
+                STORE_PASSWORD_ADVICE,
             )
         }
         Err(Error::PinLocked) => Finding::wrong(
-            PASSWORD,
+            PASSWORD_CHECK,
             format!("the user in {path} is locked"),
             "On a host, an officer ends the lock with `user unlock NAME`.",
         ),
         Err(error) => Finding::look(
-            PASSWORD,
+            PASSWORD_CHECK,
             format!("the login with {path} fails with {}", error.name()),
-            STORE_PASSWORD,
+            STORE_PASSWORD_ADVICE,
         ),
     }
 }
 
-/// Reads the PIN as the provider does, and returns the user's name.
+/// Parses the PIN as the provider does, logs in, and returns the user name.
 fn log_in(session: &Session, pin: &str) -> Result<String, Error> {
     let (name, password) = match pin.split_once(':') {
         Some((name, password)) => (session.user(name)?.map(|user| user.name), password),
@@ -141,26 +147,27 @@ fn log_in(session: &Session, pin: &str) -> Result<String, Error> {
     Ok(name)
 }
 
-/// The folder's ACL, and those of files that are more open than their folder.
-fn check_access<'a>(folder: &Path, files: impl Iterator<Item = &'a Path>) -> Vec<Finding> {
-    let warning = |access: Access| {
+/// Checks the directory's ACL. If it is restrictive, also reports each file in `files` that ordinary users can access.
+fn check_access<'a>(directory: &Path, files: impl Iterator<Item = &'a Path>) -> Vec<Finding> {
+    let warning = |access: EffectiveAccess| {
         let found = format!("{} ({})", access.exposure()?, access.summary());
         let next =
             format!("Run {}, and replace the password if others may have read it.", access.repair_command());
-        Some(Finding::look(ACCESS, found, next))
+        Some(Finding::look(ACCESS_CHECK, found, next))
     };
-    let access = match Access::of(folder) {
+    let access = match EffectiveAccess::read(directory) {
         Ok(access) => access,
         Err(error) => {
-            let found = format!("the permissions of {} cannot be read: {error}", folder.display());
-            return vec![Finding::look(ACCESS, found, "Run this as an administrator.")];
+            let found = format!("the permissions of {} cannot be read: {error}", directory.display());
+            return vec![Finding::look(ACCESS_CHECK, found, "Run this as an administrator.")];
         }
     };
-    let restricted = Finding::ok(ACCESS, format!("{} is {}", folder.display(), access.summary()));
+    let restricted = Finding::ok(ACCESS_CHECK, format!("{} is {}", directory.display(), access.summary()));
     match warning(access) {
         Some(exposed) => vec![exposed],
-        None => {
-            [restricted].into_iter().chain(files.filter_map(|file| warning(Access::of(file).ok()?))).collect()
-        }
+        None => [restricted]
+            .into_iter()
+            .chain(files.filter_map(|file| warning(EffectiveAccess::read(file).ok()?)))
+            .collect(),
     }
 }

@@ -1,8 +1,9 @@
-//! `strongroom windows link`: a certificate in Windows' store that names its key in the token.
+//! `strongroom windows link`: adds a certificate to a Windows certificate store, linked to its private key in the token.
 //!
-//! The link holds the key's CKA_UNIQUE_ID. A rotation moves the label to the new version, which the certificate does not match.
+//! The link uses the key's CKA_UNIQUE_ID rather than its label, because rotation moves the label to a new key version that
+//! does not match the certificate.
 
-use super::{calls, machine, refused};
+use super::{calls, machine, os_failure};
 use crate::Run;
 use crate::certificate::names::rfc4514;
 use crate::certificate::sign::candidates;
@@ -24,12 +25,12 @@ use x509_parser::parse_x509_certificate;
 
 #[derive(clap::Args)]
 pub struct Link {
-    /// The key's label or its id.
+    /// The key's label or ID.
     key: String,
-    /// A file with the key's certificate [default: the valid one in the token that ends last].
+    /// A file with the key's certificate [default: the valid certificate in the token that expires last].
     #[arg(value_name = "CERTIFICATE-FILE")]
     certificate: Option<PathBuf>,
-    /// Take the machine's store, for services, and not this account's. Needs an administrator.
+    /// Use the machine's certificate store, for services, instead of this account's. Requires administrator rights.
     #[arg(long)]
     machine: bool,
 }
@@ -47,32 +48,35 @@ impl Run for Link {
         let (der, certificate) = found
             .iter()
             .filter_map(|der| {
-                parse_x509_certificate(der).ok().map(|(rest, one)| (&der[..der.len() - rest.len()], one))
+                parse_x509_certificate(der)
+                    .ok()
+                    .map(|(rest, parsed)| (&der[..der.len() - rest.len()], parsed))
             })
-            .filter(|(_, one)| one.public_key().raw == info)
+            .filter(|(_, parsed)| parsed.public_key().raw == info)
             .max_by_key(|(der, _)| preference(der, now))
-            .ok_or_else(|| self.no_certificate())?;
+            .ok_or_else(|| self.no_certificate_error())?;
         calls::add_certificate(der, (PROVIDER, &id), self.machine)
-            .map_err(refused("store the certificate"))?;
+            .map_err(os_failure("store the certificate"))?;
         if self.machine {
             warn_unless_machine_is_enrolled(context)?;
         }
         let store = if self.machine { r"LocalMachine\My" } else { r"CurrentUser\My" };
         let (subject, end) = (rfc4514(certificate.subject().as_raw()), last_day(&certificate));
         let thumbprint = hex(&Hash::Sha1.digest(der)).to_uppercase();
-        let sentence = format!(
+        let message = format!(
             "The certificate of {} (until {end}) is in {store}, linked to the key {}.\nIts thumbprint is {thumbprint}.",
             printable(&subject),
             printable(if label.is_empty() { &id } else { &label })
         );
-        let told = json!({
+        let data = json!({
             "key": label, "subject": subject, "not_after": end, "store": store, "thumbprint": thumbprint, "unique_id": id,
         });
-        Ok(Answer::done(sentence, told))
+        Ok(Answer::done(message, data))
     }
 }
 
-/// Services, and TLS in any program, use keys outside of this account, so its own enrolment is of no use to them.
+/// Warns if the machine-wide configuration does not point to this token. Services, and TLS in any application, use keys
+/// outside this account, so they cannot use its personal enrolment.
 fn warn_unless_machine_is_enrolled(context: &mut Context) -> Result<(), Failure> {
     let used = context.remote_slot()?;
     let shares_a_host = |slot: &RemoteSlot| {
@@ -80,7 +84,7 @@ fn warn_unless_machine_is_enrolled(context: &mut Context) -> Result<(), Failure>
             used.theirs == slot.theirs && used.service.iter().any(|host| slot.service.contains(host))
         })
     };
-    let file = machine::configuration()?;
+    let file = machine::config_path()?;
     let config = file.is_file().then(|| Config::read(&file).ok()).flatten();
     if !config.as_ref().and_then(machine::provider_slot).is_some_and(shares_a_host) {
         notice(format!(
@@ -92,7 +96,7 @@ fn warn_unless_machine_is_enrolled(context: &mut Context) -> Result<(), Failure>
 }
 
 impl Link {
-    fn no_certificate(&self) -> Failure {
+    fn no_certificate_error(&self) -> Failure {
         let key = &self.key;
         match &self.certificate {
             Some(file) => Failure::new(format!(

@@ -1,39 +1,41 @@
-//! The machine's configuration in `%ProgramData%\Strongroom`, which services read.
+//! The machine-wide configuration in `%ProgramData%\Strongroom`, which services use.
 
-use super::{calls, refused};
+use super::{calls, os_failure};
 use crate::output::Failure;
 use std::io::ErrorKind;
 use std::path::PathBuf;
 use strongroom_base::path::folder_of;
-use strongroom_model::config::{Config, RemoteSlot, windows as place};
+use strongroom_model::config::{Config, RemoteSlot, windows as windows_config};
 
-/// Owned by the administrators, with full control for them and the system and nothing inherited, as `install.cmd` sets it.
-const FOLDER_SDDL: &str = "O:BAD:P(A;OICI;FA;;;SY)(A;OICI;FA;;;BA)";
+/// The directory's security descriptor, as `install.cmd` sets it: owned by Administrators, full control for Administrators
+/// and SYSTEM, and no inherited entries.
+const DIRECTORY_SDDL: &str = "O:BAD:P(A;OICI;FA;;;SY)(A;OICI;FA;;;BA)";
 
-/// The path of the file, which need not exist.
-pub fn configuration() -> Result<PathBuf, Failure> {
-    place::of_machine()
+/// Returns the path of the configuration file, which need not exist.
+pub fn config_path() -> Result<PathBuf, Failure> {
+    windows_config::of_machine()
         .ok_or_else(|| Failure::new("%ProgramData% is not set.").next(r"set it, usually to C:\ProgramData."))
 }
 
-/// As [`configuration`], and creates the folder if `install` has not. An ordinary new folder there is readable by all users.
+/// Like [`config_path`], and creates the directory with a restrictive ACL if `install.cmd` has not. By default, all users
+/// could read a new directory in ProgramData.
 pub fn prepare() -> Result<PathBuf, Failure> {
-    let file = configuration()?;
-    let folder = folder_of(&file);
-    if folder.metadata().is_err_and(|error| error.kind() == ErrorKind::NotFound) {
-        calls::create_folder(folder, FOLDER_SDDL)
-            .map_err(refused(&format!("create {}", folder.display())))?;
+    let file = config_path()?;
+    let directory = folder_of(&file);
+    if directory.metadata().is_err_and(|error| error.kind() == ErrorKind::NotFound) {
+        calls::create_directory(directory, DIRECTORY_SDDL)
+            .map_err(os_failure(&format!("create {}", directory.display())))?;
     }
     Ok(file)
 }
 
-/// As [`configuration`], for a command that needs an enrolled machine.
-pub fn existing_configuration() -> Result<PathBuf, Failure> {
-    let file = configuration()?;
+/// Like [`config_path`], but fails if the machine is not enrolled.
+pub fn existing_config_path() -> Result<PathBuf, Failure> {
+    let file = config_path()?;
     match file.metadata() {
         Ok(_) => Ok(file),
         Err(error) if error.kind() == ErrorKind::NotFound => Err(not_enrolled()),
-        Err(error) => Err(refused(&format!("open {}", file.display()))(error)),
+        Err(error) => Err(os_failure(&format!("open {}", file.display()))(error)),
     }
 }
 
@@ -42,7 +44,7 @@ pub fn not_enrolled() -> Failure {
         .next("run `strongroom enroll --machine LINE` as an administrator.")
 }
 
-/// The slot that the provider uses: the first one on other hosts.
+/// Returns the slot that the provider uses: the first one on remote hosts.
 pub fn provider_slot(config: &Config) -> Option<&RemoteSlot> {
     config.remote.iter().find(|slot| slot.is_at_hosts())
 }

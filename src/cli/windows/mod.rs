@@ -1,6 +1,6 @@
-//! `strongroom windows`: what Windows' programs need to find keys of the token.
+//! `strongroom windows`: sets up Windows so that applications can use the token's keys through the key storage provider.
 //!
-//! `calls` has the calls into Windows. `serve` and `system` replace the Linux modules of the same names.
+//! `calls` wraps the Win32 API. `serve` and `system` replace the Linux modules of the same names.
 
 mod access;
 pub mod calls;
@@ -20,23 +20,24 @@ use serde_json::json;
 use std::io::{self, ErrorKind};
 use strongroom_model::config::windows::PROVIDER;
 
-/// The provider's file. Windows looks for it in its system folder.
-const IMAGE: &str = "strongroom-ksp.dll";
+/// The provider's file name. Windows loads it from the system directory.
+const PROVIDER_DLL: &str = "strongroom-ksp.dll";
 
-/// The name of the credential that the provider reads.
-const CREDENTIAL: &str = "Strongroom";
+/// The target name of the credential that the provider reads from the Credential Manager.
+const CREDENTIAL_TARGET: &str = "Strongroom";
 
 #[derive(clap::Subcommand)]
 pub enum Command {
-    /// Make the key storage provider known to Windows. Needs an administrator.
+    /// Register the key storage provider with Windows. Requires administrator rights.
     Register,
-    /// Make Windows forget the key storage provider. Needs an administrator.
+    /// Unregister the key storage provider. Requires administrator rights.
     Unregister,
-    /// Put a key's certificate into Windows' store, so that programs find the key by it.
+    /// Add a key's certificate to a Windows certificate store, and link it to the key.
     Link(link::Link),
-    /// Store a user's password where the provider finds it: for this account, or with --machine for services.
+    /// Store a user's password for the provider: for this account, or with --machine for services.
     Password(password::Password),
-    /// Let a service's account read the machine's configuration, client key and password. Needs an administrator.
+    /// Grant a service account read access to the machine's configuration, client key and password. Requires administrator
+    /// rights.
     ///
     /// The account can then use all keys of the user whose password is stored there.
     Grant(access::Grant),
@@ -47,12 +48,13 @@ impl Run for Command {
         let provider = json!({ "provider": PROVIDER });
         match self {
             Command::Register => {
-                calls::register(PROVIDER, IMAGE).map_err(refused("register the provider"))?;
+                calls::register(PROVIDER, PROVIDER_DLL).map_err(os_failure("register the provider"))?;
                 Ok(Answer::done(format!("The {PROVIDER} is registered."), provider))
             }
             Command::Unregister => {
-                let was = calls::unregister(PROVIDER).map_err(refused("unregister the provider"))?;
-                let state = if was { "is no longer" } else { "was not" };
+                let was_registered =
+                    calls::unregister(PROVIDER).map_err(os_failure("unregister the provider"))?;
+                let state = if was_registered { "is no longer" } else { "was not" };
                 Ok(Answer::done(format!("The {PROVIDER} {state} registered."), provider))
             }
             Command::Link(link) => link.run(context),
@@ -62,10 +64,10 @@ impl Run for Command {
     }
 }
 
-/// The failure for something that Windows did not do.
-fn refused(what: &str) -> impl Fn(io::Error) -> Failure {
+/// Returns a function that converts the OS error of a failed `action` into the command's error.
+fn os_failure(action: &str) -> impl Fn(io::Error) -> Failure {
     move |error| {
-        let failure = Failure::new(format!("Windows did not {what}: {error}."));
+        let failure = Failure::new(format!("Windows did not {action}: {error}."));
         match error.kind() {
             ErrorKind::PermissionDenied => failure.next("run this as an administrator."),
             _ => failure,

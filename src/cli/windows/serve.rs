@@ -1,4 +1,4 @@
-//! `strongroom serve` on Windows, which runs no service and only asks others.
+//! `strongroom serve` on Windows. It cannot run a service, and only reports the status of remote hosts.
 
 use crate::context::Context;
 use crate::output::Outcome;
@@ -6,7 +6,7 @@ use crate::{Run, hosts};
 
 #[derive(clap::Subcommand)]
 pub enum Command {
-    /// Which hosts answer, and how far away they are.
+    /// Show which hosts are reachable, and their latency.
     Status,
 }
 

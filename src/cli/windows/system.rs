@@ -1,4 +1,5 @@
-//! What Windows does in its own way. `../system.rs` has the same names, and says what they are for.
+//! The Windows implementation of the platform-specific functions. The Linux module `../system.rs` has the same items, and
+//! documents them.
 
 pub use std::path::absolute as real_path;
 
@@ -8,40 +9,40 @@ use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::windows::io::AsHandle;
 use std::path::{Path, PathBuf};
 use strongroom_base::path::folder_of;
-use strongroom_model::config::windows as place;
+use strongroom_model::config::windows as windows_config;
 use tempfile::NamedTempFile;
 
 pub const ADMINISTRATOR: &str = "an administrator";
 pub const END_OF_INPUT: &str = "Ctrl-Z";
 pub const TEMPORARY_FOLDER: &str = "TMP";
 
-/// A new file has the rights that its folder hands down.
+/// Returns options for writing. A new file inherits the ACL of its directory.
 pub fn private_file() -> OpenOptions {
     let mut options = OpenOptions::new();
     options.write(true);
     options
 }
 
-/// Here [`replace`] keeps a file's rights.
+/// Does nothing, because [`replace`] preserves the file's ACL.
 pub fn inherit(_: &File, _: &Metadata) -> io::Result<bool> {
     Ok(true)
 }
 
-pub fn replace(draft: NamedTempFile, path: &Path) -> io::Result<()> {
+pub fn replace(temporary: NamedTempFile, path: &Path) -> io::Result<()> {
     if !path.is_file() {
-        return draft.persist(path).map(drop).map_err(|error| error.error);
+        return temporary.persist(path).map(drop).map_err(|error| error.error);
     }
-    let (file, draft) = draft.keep().map_err(|error| error.error)?;
+    let (file, temporary) = temporary.keep().map_err(|error| error.error)?;
     drop(file);
-    calls::replace_file(path, &draft).inspect_err(|_| {
-        // Windows may fail after it has removed the old file. Then the draft is the only copy.
+    calls::replace_file(path, &temporary).inspect_err(|_| {
+        // `ReplaceFileW` can fail after it has removed the old file. The temporary file is then the only copy, and is kept.
         if path.exists() {
-            let _ = std::fs::remove_file(&draft);
+            let _ = std::fs::remove_file(&temporary);
         }
     })
 }
 
-/// Access control lists are not read.
+/// Always false: ACLs are not inspected.
 pub fn others_can_write(_: &Metadata) -> bool {
     false
 }
@@ -50,21 +51,24 @@ pub fn standard_input() -> io::Result<File> {
     io::stdin().as_handle().try_clone_to_owned().map(File::from)
 }
 
-/// Metadata are of no use here. Windows calls a pipe a file, and Wine has none for standard input.
+/// Returns the length of a disk file, or `None` for a pipe or a device. It seeks instead of reading metadata, because
+/// Windows reports a pipe as a file, and Wine has no metadata for standard input.
 pub fn length(mut file: &File) -> io::Result<Option<u64>> {
-    if !calls::is_on_disk(file) {
+    if !calls::is_disk_file(file) {
         return Ok(None);
     }
     let (position, end) = (file.stream_position()?, file.seek(SeekFrom::End(0))?);
     file.seek(SeekFrom::Start(position)).map(|_| Some(end))
 }
 
-/// The file that is found, else the machine's if this account may make it, else the account's.
+/// Returns the existing configuration file if there is an accessible one. Otherwise returns the machine-wide path if this
+/// account can write there, or else the per-account path.
 pub fn usual_configuration() -> PathBuf {
-    let of_machine = || place::of_machine().filter(|file| tempfile::tempfile_in(folder_of(file)).is_ok());
-    place::find_accessible()
+    let of_machine =
+        || windows_config::of_machine().filter(|file| tempfile::tempfile_in(folder_of(file)).is_ok());
+    windows_config::find_accessible()
         .or_else(of_machine)
-        .or_else(place::of_account)
+        .or_else(windows_config::of_account)
         .unwrap_or_else(|| "config.toml".into())
 }
 
@@ -72,7 +76,7 @@ pub fn goes_to_journal() -> bool {
     false
 }
 
-/// Unlike Linux's, these move the file's position.
+/// Positional reads and writes. Unlike their Linux counterparts, they move the file position.
 pub trait FileExt {
     fn read_exact_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()>;
     fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
