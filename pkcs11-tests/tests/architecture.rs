@@ -196,7 +196,7 @@ fn the_commands_for_keys_take_nothing_from_their_parent() {
 /// The files and directories that deal with C or raw memory. Only they may have `unsafe` and C structures.
 const UNSAFE_ALLOWED: &[&str] = &[
     "cli/key/import/pkcs11/module.rs",
-    "cli/windows/calls.rs",
+    "cli/windows/win32.rs",
     "crypto/aws_lc",
     "crypto/guarded",
     "crypto/guarded.rs",

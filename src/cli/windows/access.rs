@@ -2,7 +2,7 @@
 //!
 //! Accounts are compared by SID, because their names depend on the system's language.
 
-use super::calls::{self, Account, Permissions};
+use super::win32::{self, Account, Permissions};
 use super::{machine, os_failure};
 use crate::Run;
 use crate::context::Context;
@@ -54,7 +54,7 @@ impl Run for Grant {
         let file = machine::existing_config_path()?;
         let directory = folder_of(&file);
         let action = format!("change the permissions of {}", directory.display());
-        calls::set_read_access(directory, &account, !self.revoke).map_err(os_failure(&action))?;
+        win32::set_read_access(directory, &account, !self.revoke).map_err(os_failure(&action))?;
 
         if let Ok(access) = EffectiveAccess::read(directory) {
             if self.revoke && access.readers.iter().any(|reader| reader.sid == account.sid) {
@@ -88,7 +88,7 @@ impl Grant {
     /// administrators.
     fn resolve_account(&self) -> Result<Account, Failure> {
         // icacls prefixes a SID with an asterisk.
-        let account = calls::lookup_account(self.account.trim_start_matches('*')).map_err(|error| {
+        let account = win32::lookup_account(self.account.trim_start_matches('*')).map_err(|error| {
             Failure::new(format!("Windows does not find the account {}: {error}.", self.account))
                 .next(r#"an application pool is "IIS AppPool\NAME" and a service "NT SERVICE\NAME", once they exist."#)
         })?;
@@ -123,10 +123,10 @@ pub struct EffectiveAccess {
 
 impl EffectiveAccess {
     pub fn read(path: &Path) -> io::Result<EffectiveAccess> {
-        let Permissions { owner, allowed } = calls::read_permissions(path)?;
+        let Permissions { owner, allowed } = win32::read_permissions(path)?;
         let allowed = match allowed {
             Some(allowed) => allowed,
-            None => vec![(calls::lookup_account(EVERYONE)?, GENERIC_ALL)],
+            None => vec![(win32::lookup_account(EVERYONE)?, GENERIC_ALL)],
         };
         let accounts_with = |rights: u32| {
             allowed.iter().filter(move |(_, mask)| mask & rights != 0).map(|(account, _)| account)

@@ -2,7 +2,7 @@
 //! setup that services use.
 
 use super::access::EffectiveAccess;
-use super::{CREDENTIAL_TARGET, PROVIDER_DLL, calls, machine};
+use super::{CREDENTIAL_TARGET, PROVIDER_DLL, machine, win32};
 use crate::context::unreached;
 use crate::doctor::Finding;
 use std::fs::File;
@@ -23,7 +23,7 @@ const ACCESS_CHECK: &str = "machine: access";
 const STORE_PASSWORD_ADVICE: &str = "Run `strongroom windows password --machine NAME` as an administrator.";
 
 pub fn findings() -> Vec<Finding> {
-    let provider = match calls::open_provider(PROVIDER) {
+    let provider = match win32::open_provider(PROVIDER) {
         Ok(()) => Finding::ok("provider", format!("Windows opens the {PROVIDER}")),
         Err(error) => Finding::look(
             "provider",
@@ -31,7 +31,7 @@ pub fn findings() -> Vec<Finding> {
             format!("Put {PROVIDER_DLL} into the system folder, and run `strongroom windows register`."),
         ),
     };
-    let password = match calls::credential_user(CREDENTIAL_TARGET) {
+    let password = match win32::credential_user(CREDENTIAL_TARGET) {
         Some(name) => Finding::ok("password", format!("this account keeps that of {name}")),
         None => Finding::none("password", "this account keeps none"),
     };

@@ -3,7 +3,7 @@
 //! The link uses the key's CKA_UNIQUE_ID rather than its label, because rotation moves the label to a new key version that
 //! does not match the certificate.
 
-use super::{calls, machine, os_failure};
+use super::{machine, os_failure, win32};
 use crate::Run;
 use crate::certificate::names::rfc4514;
 use crate::certificate::sign::candidates;
@@ -55,7 +55,7 @@ impl Run for Link {
             .filter(|(_, parsed)| parsed.public_key().raw == info)
             .max_by_key(|(der, _)| preference(der, now))
             .ok_or_else(|| self.no_certificate_error())?;
-        calls::add_certificate(der, (PROVIDER, &id), self.machine)
+        win32::add_certificate(der, (PROVIDER, &id), self.machine)
             .map_err(os_failure("store the certificate"))?;
         if self.machine {
             warn_unless_machine_is_enrolled(context)?;

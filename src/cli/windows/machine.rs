@@ -1,6 +1,6 @@
 //! The machine-wide configuration in `%ProgramData%\Strongroom`, which services use.
 
-use super::{calls, os_failure};
+use super::{os_failure, win32};
 use crate::output::Failure;
 use std::io::ErrorKind;
 use std::path::PathBuf;
@@ -23,7 +23,7 @@ pub fn prepare() -> Result<PathBuf, Failure> {
     let file = config_path()?;
     let directory = folder_of(&file);
     if directory.metadata().is_err_and(|error| error.kind() == ErrorKind::NotFound) {
-        calls::create_directory(directory, DIRECTORY_SDDL)
+        win32::create_directory(directory, DIRECTORY_SDDL)
             .map_err(os_failure(&format!("create {}", directory.display())))?;
     }
     Ok(file)

@@ -1,15 +1,15 @@
 //! `strongroom windows`: sets up Windows so that applications can use the token's keys through the key storage provider.
 //!
-//! `calls` wraps the Win32 API. `serve` and `system` replace the Linux modules of the same names.
+//! `win32` wraps the Win32 API. `serve` and `system` replace the Linux modules of the same names.
 
 mod access;
-pub mod calls;
 mod doctor;
 mod link;
 pub mod machine;
 mod password;
 pub mod serve;
 pub mod system;
+pub mod win32;
 
 pub use doctor::findings;
 
@@ -48,12 +48,12 @@ impl Run for Command {
         let provider = json!({ "provider": PROVIDER });
         match self {
             Command::Register => {
-                calls::register(PROVIDER, PROVIDER_DLL).map_err(os_failure("register the provider"))?;
+                win32::register(PROVIDER, PROVIDER_DLL).map_err(os_failure("register the provider"))?;
                 Ok(Answer::done(format!("The {PROVIDER} is registered."), provider))
             }
             Command::Unregister => {
                 let was_registered =
-                    calls::unregister(PROVIDER).map_err(os_failure("unregister the provider"))?;
+                    win32::unregister(PROVIDER).map_err(os_failure("unregister the provider"))?;
                 let state = if was_registered { "is no longer" } else { "was not" };
                 Ok(Answer::done(format!("The {PROVIDER} {state} registered."), provider))
             }

@@ -3,7 +3,7 @@
 //! The password is verified by a login first, so that no service is left with one that the token rejects.
 
 use super::access::EffectiveAccess;
-use super::{CREDENTIAL_TARGET, calls, machine, os_failure};
+use super::{CREDENTIAL_TARGET, machine, os_failure, win32};
 use crate::context::{Context, Options};
 use crate::draft::Draft;
 use crate::output::{Answer, Failure, Outcome, notice};
@@ -41,7 +41,7 @@ impl Run for Password {
             (Some(name), true) => store_for_machine(&context.options, name),
             (None, false) => {
                 let was_stored =
-                    calls::delete_credential(CREDENTIAL_TARGET).map_err(os_failure("forget the password"))?;
+                    win32::delete_credential(CREDENTIAL_TARGET).map_err(os_failure("forget the password"))?;
                 Ok(removal_result(was_stored, "This account"))
             }
             (None, true) => remove_for_machine(),
@@ -66,7 +66,7 @@ fn verify_password(context: &mut Context, name: &str) -> Result<Zeroizing<String
 
 fn store_for_account(context: &mut Context, name: &str) -> Outcome {
     let password = verify_password(context, name)?;
-    calls::write_credential(CREDENTIAL_TARGET, name, &password).map_err(os_failure("keep the password"))?;
+    win32::write_credential(CREDENTIAL_TARGET, name, &password).map_err(os_failure("keep the password"))?;
     let message =
         format!("This account's programs log in as {name}, until `strongroom windows password --forget`.");
     Ok(Answer::done(message, json!({ "username": name, "credential": CREDENTIAL_TARGET })))

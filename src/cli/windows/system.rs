@@ -3,7 +3,7 @@
 
 pub use std::path::absolute as real_path;
 
-use crate::windows::calls;
+use crate::windows::win32;
 use std::fs::{File, Metadata, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::windows::io::AsHandle;
@@ -34,7 +34,7 @@ pub fn replace(temporary: NamedTempFile, path: &Path) -> io::Result<()> {
     }
     let (file, temporary) = temporary.keep().map_err(|error| error.error)?;
     drop(file);
-    calls::replace_file(path, &temporary).inspect_err(|_| {
+    win32::replace_file(path, &temporary).inspect_err(|_| {
         // `ReplaceFileW` can fail after it has removed the old file. The temporary file is then the only copy, and is kept.
         if path.exists() {
             let _ = std::fs::remove_file(&temporary);
@@ -54,7 +54,7 @@ pub fn standard_input() -> io::Result<File> {
 /// Returns the length of a disk file, or `None` for a pipe or a device. It seeks instead of reading metadata, because
 /// Windows reports a pipe as a file, and Wine has no metadata for standard input.
 pub fn length(mut file: &File) -> io::Result<Option<u64>> {
-    if !calls::is_disk_file(file) {
+    if !win32::is_disk_file(file) {
         return Ok(None);
     }
     let (position, end) = (file.stream_position()?, file.seek(SeekFrom::End(0))?);
