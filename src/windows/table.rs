@@ -166,7 +166,8 @@ table! {
     }
 
     fn ExportKey(
-        _: Handle, key: Handle, export_key: Handle, blob_type: PCWSTR, _: Parameters, output: *mut u8, capacity: u32, length: *mut u32, flags: u32
+        _: Handle, key: Handle, export_key: Handle, blob_type: PCWSTR, _: Parameters, output: *mut u8, capacity: u32,
+        length: *mut u32, flags: u32
     ) {
         let pair = KEYS.find(key)?.pair()?;
         check_flags(flags, 0)?;
@@ -179,8 +180,10 @@ table! {
         flags: u32
     ) {
         let pair = KEYS.find(key)?.pair()?;
-        let (operation, block) = (read_padding(info, flags)?.signature_operation(pair.public.algorithm, read_bytes(digest, size)?)?, pair.public.output_length());
-        OutputBuffer::new(output, capacity, length)?.write_with((block, block), || pair.run_private_operation(Purpose::Sign, &operation))
+        let operation = read_padding(info, flags)?.signature_operation(pair.public.algorithm, read_bytes(digest, size)?)?;
+        let block = pair.public.output_length();
+        OutputBuffer::new(output, capacity, length)?
+            .write_with((block, block), || pair.run_private_operation(Purpose::Sign, &operation))
     }
 
     fn VerifySignature(
@@ -196,7 +199,8 @@ table! {
         flags: u32
     ) {
         let pair = KEYS.find(key)?.pair()?;
-        let (operation, block) = (read_padding(info, flags)?.cipher_operation(pair.public.algorithm, read_bytes(data, size)?)?, pair.public.output_length());
+        let operation = read_padding(info, flags)?.cipher_operation(pair.public.algorithm, read_bytes(data, size)?)?;
+        let block = pair.public.output_length();
         OutputBuffer::new(output, capacity, length)?.write_with((block, block), || pair.encrypt(&operation))
     }
 
@@ -206,7 +210,8 @@ table! {
     ) {
         let pair = KEYS.find(key)?.pair()?;
         let operation = read_padding(info, flags)?.cipher_operation(pair.public.algorithm, read_bytes(data, size)?)?;
-        OutputBuffer::new(output, capacity, length)?.write_with((0, pair.public.output_length()), || pair.run_private_operation(Purpose::Decrypt, &operation))
+        OutputBuffer::new(output, capacity, length)?
+            .write_with((0, pair.public.output_length()), || pair.run_private_operation(Purpose::Decrypt, &operation))
     }
 
     // Deleting a key also frees its handle.
