@@ -25,8 +25,11 @@ use crate::context::Context;
 use crate::output::{self, Answer, Failure, Outcome};
 use serde::Serialize;
 use serde_json::json;
+#[cfg(unix)]
 use std::fs::File;
+#[cfg(unix)]
 use std::io::Write;
+#[cfg(unix)]
 use std::path::Path;
 use strongroom_base::error::printable;
 
@@ -87,6 +90,7 @@ impl Finding {
         Finding { what_to_do: what_to_do.into(), ..Finding::new(check, State::Wrong, found) }
     }
 
+    #[cfg(unix)]
     fn is_wrong(&self) -> bool {
         self.state == State::Wrong
     }
@@ -143,6 +147,7 @@ impl Run for Doctor {
 }
 
 /// Tests whether this user can create a file beside this path. The test file is removed.
+#[cfg(unix)]
 fn probe(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
     let path = path.with_extension(format!("{}.probe", std::process::id()));
     let written = File::create_new(&path).and_then(|mut file| file.write_all(bytes));

@@ -171,6 +171,7 @@ fn of_option(file: Option<&Path>, descriptor: Option<u32>) -> Option<Result<Secr
 static IS_SILENT: AtomicBool = AtomicBool::new(false);
 
 /// Disables prompts, so that a missing password is an error.
+#[cfg(unix)]
 pub fn ask_nobody() {
     IS_SILENT.store(true, Ordering::Relaxed);
 }

@@ -8,9 +8,6 @@
 //! On Windows the tool is only a client of a remote token. Code that needs a token file has `#[cfg(unix)]`, and
 //! `windows/` holds the Windows-specific code.
 
-// Code that only the Linux commands call is unused on Windows.
-#![cfg_attr(windows, allow(dead_code))]
-
 #[cfg(unix)]
 mod agent;
 mod ask;

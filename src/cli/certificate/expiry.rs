@@ -97,7 +97,9 @@ pub enum Kind {
     Certificate,
     Key,
     /// A client that is enrolled at this host.
+    #[cfg_attr(windows, expect(dead_code))]
     Client,
+    #[cfg_attr(windows, expect(dead_code))]
     Invitation,
     /// This machine's own enrolment as a client.
     Enrolment,

@@ -11,7 +11,9 @@
 //! An older host's code is all random, and matches neither. Damage to one part of a new line leaves the other checksum valid,
 //! which tells it from an old line.
 
+#[cfg(unix)]
 use base64::Engine;
+#[cfg(unix)]
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use strongroom_client::transport::enrolment::Invitation;
 use strongroom_client::transport::tls::PublicKey;
@@ -49,6 +51,7 @@ fn secret_checksum(Invitation { slot, code, host, .. }: &Invitation) -> [u8; LEN
 }
 
 /// Overwrites a part of a random code with the checksums.
+#[cfg(unix)]
 pub fn add(invitation: &mut Invitation) {
     invitation.code[..LENGTH].copy_from_slice(&address_checksum(&invitation.hosts));
     let checksum = secret_checksum(invitation);
@@ -90,6 +93,7 @@ fn has_typo_in_both_parts(invitation: &Invitation) -> bool {
 }
 
 /// `keys:CHECKSUM:KEY,KEY`. The checksum comes first, so that a line cannot lose it by being cut.
+#[cfg(unix)]
 pub fn trust_line(keys: &[PublicKey]) -> String {
     let encoded: Vec<String> = keys.iter().map(|key| BASE64_URL_SAFE_NO_PAD.encode(key)).collect();
     format!("keys:{}:{}", of_keys(keys), encoded.join(","))

@@ -72,10 +72,6 @@ pub fn usual_configuration() -> PathBuf {
         .unwrap_or_else(|| "config.toml".into())
 }
 
-pub fn goes_to_journal() -> bool {
-    false
-}
-
 /// Positional reads and writes. Unlike their Linux counterparts, they move the file position.
 pub trait FileExt {
     fn read_exact_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()>;

@@ -57,6 +57,7 @@ fn pss() -> Value {
 /// Why an import failed: the source is invalid, the key is not extractable, or this token rejects it.
 pub enum Refused {
     Source(Failure),
+    #[cfg_attr(windows, expect(dead_code))]
     NotExtractable(Failure),
     Token(Error),
 }
