@@ -102,7 +102,7 @@ fn store_name(text: &str) -> Result<String, String> {
 /// dot segment never has a valid signature.
 fn key_id(text: &str) -> Result<String, String> {
     match text {
-        "." | ".." => Err("AWS takes it for a folder; choose another name".into()),
+        "." | ".." => Err("AWS treats it as a directory; choose another name".into()),
         _ => plain(text, 128, "-._"),
     }
 }
@@ -110,7 +110,7 @@ fn key_id(text: &str) -> Result<String, String> {
 fn prefix(text: &str) -> Result<String, String> {
     let text = text.trim_matches('/');
     if text.contains("//") {
-        return Err("AWS takes // for /; leave one out".into());
+        return Err("AWS treats // as /; remove one slash".into());
     }
     // The whole path, up to `v1`, has at most 128 characters.
     plain(text, 116, "/-_")
@@ -118,7 +118,7 @@ fn prefix(text: &str) -> Result<String, String> {
 
 fn region(text: &str) -> Result<String, String> {
     let is_one = text.contains('-') && text.chars().all(|c| matches!(c, 'a'..='z' | '0'..='9' | '-'));
-    if is_one { Ok(text.into()) } else { Err("a region is written as eu-central-1".into()) }
+    if is_one { Ok(text.into()) } else { Err("expected a region such as eu-central-1".into()) }
 }
 
 fn view(context: &mut Context) -> Result<View, Failure> {
@@ -128,8 +128,8 @@ fn view(context: &mut Context) -> Result<View, Failure> {
 
 fn found(view: &View, name: &str) -> Result<Store, Failure> {
     view.stores()?.into_iter().find(|store| store.name == name).ok_or_else(|| {
-        Failure::new(format!("There is no key store {name} of yours."))
-            .next("`strongroom kms list` shows them; `strongroom kms create-store` makes one.")
+        Failure::new(format!("You have no key store {name}."))
+            .next("`strongroom kms list` shows them; `strongroom kms create-store` creates one.")
     })
 }
 
@@ -167,8 +167,8 @@ fn create(context: &mut Context, name: &str, settings: Settings, out: &Option<Pa
     let place = file.display();
     Ok(Answer::done(
         format!(
-            "The key store {name} is made. KMS's console takes {place}, which has its credentials: delete the file \
-             afterwards.\nNext: `strongroom kms add-key {name} KEY_ID`, and `strongroom kms serve`."
+            "Created the key store {name}. Its credentials are in {place}: upload that file in the KMS console, \
+             then delete it.\nNext: `strongroom kms add-key {name} KEY_ID`, and `strongroom kms serve`."
         ),
         json!({
             "store": name,
@@ -194,8 +194,8 @@ fn rotate(context: &mut Context, name: &str, out: &Option<PathBuf>, end_old: boo
     let (newest, place) = (&store.settings.credentials[0], file.display());
     Ok(Answer::done(
         format!(
-            "{place} has new credentials for KMS (update-custom-key-store). The ones before stay valid.\nWhen KMS has \
-             the new ones: `strongroom kms rotate-credentials {name} --end-old`."
+            "{place} has new credentials for KMS (update-custom-key-store). The previous ones stay valid.\nWhen \
+             KMS has the new ones: `strongroom kms rotate-credentials {name} --end-old`."
         ),
         json!({ "store": name, "access_key_id": newest, "file": file }),
     ))
@@ -222,7 +222,7 @@ fn misfit(view: &View, key: Handle, name: &str) -> Result<Option<(&'static str, 
     let values = attributes(&kinds)?;
     let is = |at: usize, value: Value| values.get(at).is_some_and(|known| *known == Ok(value));
     let reason = if !is(0, Value::Ulong(CKK_AES)) || !is(1, Value::Ulong(32)) {
-        Some("it is no AES-256 key")
+        Some("it is not an AES-256 key")
     } else if !is(2, Value::Bool(true)) || !is(3, Value::Bool(true)) {
         Some("it may not encrypt and decrypt")
     } else if !is(4, Value::Bool(false)) || !is(5, Value::Bool(true)) {
@@ -235,7 +235,7 @@ fn misfit(view: &View, key: Handle, name: &str) -> Result<Option<(&'static str, 
         None
     };
     if let Some(reason) = reason {
-        return Ok(Some((reason, "leave out --key, and a new one is made.".into())));
+        return Ok(Some((reason, "omit --key to generate a new one.".into())));
     }
     let dates = || {
         format!(
@@ -246,7 +246,7 @@ fn misfit(view: &View, key: Handle, name: &str) -> Result<Option<(&'static str, 
     Ok(match state::state_of(&attributes(&state::STATE)?, state::day(0)) {
         "suspended" => Some(("it is suspended", state::suspension_advice(name))),
         "not yet valid" => Some(("it is not valid yet", dates())),
-        "expired" => Some(("its last day is over", dates())),
+        "expired" => Some(("it has expired", dates())),
         _ => None,
     })
 }
@@ -261,7 +261,7 @@ fn add_key(context: &mut Context, store: &str, key_id: &str, existing: Option<&s
         Some(name) => {
             let key = view.secret_key(name)?;
             if let Some((reason, next)) = misfit(&view, key, name)? {
-                return Err(Failure::new(format!("{name} cannot be a key of KMS: {reason}.")).next(next));
+                return Err(Failure::new(format!("{name} cannot be used as a KMS key: {reason}.")).next(next));
             }
             key
         }

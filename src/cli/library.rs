@@ -29,8 +29,8 @@ pub struct InstallLibrary {
 impl Run for InstallLibrary {
     fn run(&self, _: &mut Context) -> Outcome {
         let library = LIBRARY.ok_or_else(|| {
-            Failure::new("This command came with the library as a file of its own.")
-                .next("`strongroom doctor` says where the library is.")
+            Failure::new("This build does not embed the library; it is installed as a separate file.")
+                .next("`strongroom doctor` shows where the library is.")
         })?;
         let usual = match geteuid().is_root() {
             true => PathBuf::from("/usr/local"),
@@ -59,6 +59,6 @@ fn write(path: &Path, contents: &[u8]) -> Result<(), Failure> {
         std::fs::set_permissions(path, Permissions::from_mode(0o644))
     };
     written().map_err(|error| {
-        Failure::new(format!("{}: {error}.", path.display())).next("--prefix names another folder.")
+        Failure::new(format!("{}: {error}.", path.display())).next("--prefix selects another directory.")
     })
 }

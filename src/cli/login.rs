@@ -28,7 +28,7 @@ pub struct LogIn {
 }
 
 fn time(text: &str) -> Result<Duration, String> {
-    let time = humantime::parse_duration(text).map_err(|_| "a time is such as 15m or 8h")?;
+    let time = humantime::parse_duration(text).map_err(|_| "expected a duration such as 15m or 8h")?;
     let fits = (Duration::from_secs(1)..=LONGEST).contains(&time);
     if fits { Ok(time) } else { Err("a login lasts from 1s to 12h".into()) }
 }
@@ -40,7 +40,7 @@ impl Run for LogIn {
     fn run(&self, context: &mut Context) -> Outcome {
         if let Some(token) = &self.hold {
             return terminal::serve(token, self.time).map(|()| Answer::silence()).map_err(|error| {
-                Failure::new(format!("The login cannot be held: {error}.")).next("use `strongroom login`.")
+                Failure::new(format!("The login cannot be kept: {error}.")).next("use `strongroom login`.")
             });
         }
         if let Some(login) = context.logged_in()? {

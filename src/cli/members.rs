@@ -107,7 +107,7 @@ pub fn stopped(what: &str, stop: Stop) -> Failure {
         Stop::Host(error) => Failure::new(what).because(error.cause()).next(error.remedy()),
         Stop::Engine(fault) => Failure::new(what)
             .because(fault)
-            .next("look at [slot.cluster] in the configuration, and at etcd."),
+            .next("check [slot.cluster] in the configuration, and check etcd."),
         Stop::Removed | Stop::Stranger(_) | Stop::WrongEpoch(..) | Stop::WrongCluster(_) => {
             Failure::new(what).because(stop)
         }
@@ -142,12 +142,12 @@ pub fn bad_name(error: Error) -> Failure {
 /// Fails if etcd already has data of this token under the configured prefix. Two clusters of one token must not share a
 /// prefix.
 pub fn is_free(etcd: &ClusterConfig, token: Id) -> Result<(), Failure> {
-    let failed = |stop| stopped("Whether etcd has this token already is not known; nothing was made.", stop);
+    let failed = |stop| stopped("Could not check whether etcd already has this token; nothing was created.", stop);
     if !join::holds(etcd, token).map_err(failed)? {
         return Ok(());
     }
     Err(Failure::new(format!(
-        "There is a cluster of this token below `{}` in this etcd already; nothing was made.",
+        "This etcd already has a cluster for this token under `{}`; nothing was created.",
         etcd.prefix
     ))
     .next(
@@ -164,7 +164,7 @@ fn init(context: &mut Context, name: Option<String>) -> Outcome {
     }
     token.found_cluster(officer.access(), &name).map_err(|error| match error {
         Error::ActionProhibited => Failure::new("This token is a member of a cluster already.")
-            .next("`strongroom cluster list` shows who is."),
+            .next("`strongroom cluster list` shows the members."),
         other => bad_name(other),
     })?;
     let sentence = format!(
@@ -187,7 +187,7 @@ fn ask_to_join(context: &mut Context, name: Option<String>, wait: u64) -> Outcom
     let joined = answered(&joining, &engine, wait, "")?;
     if !joined.as_member() {
         return Err(Failure::new(
-            "The officer approved a clone, and this host asks to join; nothing was made.",
+            "The officer approved a clone, but this host requested to join; nothing was created.",
         )
         .next("join again, and have it approved without --as-clone."));
     }
@@ -209,17 +209,17 @@ fn wait_until_known(
     etcd: &ClusterConfig,
     (host, wait): (Id, u64),
 ) -> Result<(), Failure> {
-    let failed = |stop| stopped("This host did not join; nothing was made.", stop);
+    let failed = |stop| stopped("This host did not join; nothing was created.", stop);
     let is_known = |patience| join::is_known(etcd, joined.token(), host, Duration::from_secs(patience));
     if let Ok(true) = is_known(0) {
         return Ok(());
     }
-    tell(format_args!("Waiting until the member that approved this host has told the others.\n"));
+    tell(format_args!("Waiting for the member that approved this host to notify the others.\n"));
     if is_known(wait).map_err(failed)? {
         return Ok(());
     }
-    Err(Failure::new("The other members were not told of this host in time; nothing was made.")
-        .next("see that the agent runs on the member that approved it, then join again."))
+    Err(Failure::new("The other members were not notified of this host in time; nothing was created.")
+        .next("check that the agent is running on the member that approved it, then join again."))
 }
 
 /// The last step of joining: reads all records of the cluster.
@@ -229,14 +229,15 @@ fn read_everything(context: &mut Context, engine: &ClusterConfig) -> Outcome {
     let read = join::read_everything(token, engine, &mut |done, all| progress.at(done, all));
     progress.end();
     let what =
-        "This host joined, and could not read everything yet. The agent does, or the same command again.";
+        "This host joined, but the initial sync is incomplete. Start the agent or repeat this command to finish \
+         it.";
     read.map_err(|stop| stopped(what, stop))?;
     let (own, info) = (token.member_id()?, token.info()?);
     let name = token.members()?.into_iter().find(|member| Some(member.id) == own);
     let name = name.map(|member| member.name).unwrap_or_default();
     let sentence = format!(
-        "{name} is a member of the cluster of token {} and has all it holds.\nNext: `strongroom agent` on this \
-         host, as a service, and a copy of its seal key in a safe place.",
+        "{name} is a member of the cluster of token {} and is in sync.\nNext: run `strongroom agent` on this \
+         host, as a service, and keep a copy of its seal key in a safe place.",
         info.serial
     );
     Ok(Answer::done(sentence, json!({ "name": name, "serial": info.serial })))
@@ -255,15 +256,15 @@ pub fn answered<'a>(
     tell(format_args!(
         "On a member, an officer compares it and runs `strongroom cluster approve {fingerprint}{option}`.\n"
     ));
-    let failed = |stop| stopped("This host did not join; nothing was made.", stop);
+    let failed = |stop| stopped("This host did not join; nothing was created.", stop);
     let sealed = join::ask(etcd, &joining.request, Duration::from_secs(wait)).map_err(failed)?;
     let sealed = sealed.ok_or_else(|| {
-        Failure::new("Nobody approved this host in time; nothing was made.")
-            .next("try again, with a longer --wait; the fingerprint will be another one.")
+        Failure::new("Nobody approved this host in time; nothing was created.")
+            .next("try again, with a longer --wait; the fingerprint will be different.")
     })?;
     let foreign = || {
-        Failure::new("The answer is not from the cluster that was meant; nothing was made.")
-            .next("find out who wrote to etcd: somebody tried to give this host a token of his own.")
+        Failure::new("The response is not from the expected cluster; nothing was created.")
+            .next("find out who wrote to etcd: somebody tried to make this host join a token that they control.")
     };
     let joined = joining.open(&sealed).map_err(|_| foreign())?;
     if !same(&asked_code()?, &joined.code()) {
@@ -279,7 +280,7 @@ fn asked_code() -> Result<String, Failure> {
     let mut line = String::new();
     let read = std::io::stdin().lock().read_line(&mut line);
     let none = || {
-        Failure::new("No code was given; nothing was made.").next("ask the officer for it, and join again.")
+        Failure::new("No code was entered; nothing was created.").next("ask the officer for it, and join again.")
     };
     match read {
         Ok(length) if length > 0 => Ok(line),
@@ -299,7 +300,7 @@ fn approve(context: &mut Context, fingerprint: &str, as_clone: bool) -> Outcome 
     let officer = context.officer(false)?;
     let failed = |stop| match stop {
         Stop::Host(error @ Error::ActionProhibited) => no_member(error),
-        stop => stopped("The host was not let in yet; the same command again goes on from here.", stop),
+        stop => stopped("The host has not been admitted yet; repeat the command to resume.", stop),
     };
     let waiting = join::waiting(&engine).map_err(failed)?;
     let token = context.ready_token()?;
@@ -309,8 +310,9 @@ fn approve(context: &mut Context, fingerprint: &str, as_clone: bool) -> Outcome 
     let mut requests = waiting.into_iter().chain(approved);
     let request = requests.find(|request| same(&request.fingerprint(), fingerprint));
     let request = request.ok_or_else(|| {
-        Failure::new(format!("No host with the fingerprint {fingerprint} asks to join.")).next(
-            "`strongroom cluster join` must be waiting on it; `strongroom cluster list` shows who asks.",
+        Failure::new(format!("There is no join request with the fingerprint {fingerprint}.")).next(
+            "`strongroom cluster join` must be waiting on the new host; `strongroom cluster list` shows the join \
+             requests.",
         )
     })?;
     // An approved host may get the response again if it was lost. A member that has published its status already has
@@ -319,14 +321,14 @@ fn approve(context: &mut Context, fingerprint: &str, as_clone: bool) -> Outcome 
         Observer::new(token, &engine).and_then(|mut observer| observer.look()).map_err(no_member)?.members;
     if here.iter().any(|row| row.member.id == request.member.id && (row.this_host || row.status.is_some())) {
         let name = &request.member.name;
-        return Err(Failure::new(format!("{name} is a member already; it gets nothing again.")).next(
-            "nothing: somebody left its old request in etcd. `strongroom cluster list` shows who asks.",
+        return Err(Failure::new(format!("{name} is already a member; this join request is stale and was ignored.")).next(
+            "nothing: its old request was left in etcd. `strongroom cluster list` shows the join requests.",
         ));
     }
     let welcome = join::approve(token, &engine, officer.access(), (&request, as_clone)).map_err(failed)?;
     let may = if as_clone { "make a clone" } else { "join" };
     let sentence = format!(
-        "{} may {may}, and gets the seal key.\nOn the new host, this code is asked for: {}",
+        "{} may {may}, and gets the seal key.\nEnter this code on the new host: {}",
         request.member.name, welcome.code
     );
     Ok(Answer::done(sentence, json!({ "name": request.member.name, "code": welcome.code })))
@@ -354,7 +356,7 @@ fn list(context: &mut Context) -> Outcome {
             fingerprint: String::new(),
         })
         .collect();
-    let asks = join::waiting(&engine).map_err(|stop| stopped("Who asks to join is not known.", stop))?;
+    let asks = join::waiting(&engine).map_err(|stop| stopped("The join requests could not be read.", stop))?;
     rows.extend(asks.into_iter().map(|request: JoinRequest| Listed {
         state: if known.contains(&request.member.id) { "asks again" } else { "asks to join" },
         fingerprint: request.fingerprint(),

@@ -412,7 +412,7 @@ pub fn check_written(written: std::io::Result<()>) -> bool {
 /// Reports an error of standard output. After one, the exit code is never 0.
 fn exit_code(code: u8) -> ExitCode {
     if let Some(error) = locked(&WRITE_ERROR).take() {
-        tell(format_args!("strongroom: The answer is not complete: standard output: {error}.\n"));
+        tell(format_args!("strongroom: The output is not complete: standard output: {error}.\n"));
     }
     ExitCode::from(code.max(OUTPUT_INCOMPLETE.load(Ordering::Relaxed).into()))
 }

@@ -44,7 +44,7 @@ pub fn hex(text: &str) -> Result<Bytes, String> {
     match from_hex(&digits) {
         Some(bytes) => Ok(Bytes(bytes)),
         None if digits.chars().all(|digit| digit.is_ascii_hexdigit()) => {
-            Err("hex has an even number of digits".into())
+            Err("hex must have an even number of digits".into())
         }
         None => Err("this is not hex".into()),
     }
@@ -109,7 +109,7 @@ impl Parameters {
             (Some(Bytes(iv)), _) => iv.clone(),
             (None, Purpose::Decrypt) => {
                 let short = || {
-                    Failure::new("The ciphertext is shorter than its IV.").next("give all of it, or --iv.")
+                    Failure::new("The ciphertext is shorter than its IV.").next("pass the whole ciphertext, or use --iv.")
                 };
                 data.take(needed)?.ok_or_else(short)?
             }
@@ -122,7 +122,7 @@ impl Parameters {
             }
             (None, _) if needed > 0 => {
                 return Err(Failure::usage(format!("{} needs --iv.", mechanism.name))
-                    .next("give another one for each message, and the same to verify it."));
+                    .next("use a different one for each message, and the same one to verify it."));
             }
             (None, _) => Vec::new(),
         };
@@ -190,7 +190,7 @@ impl Parameters {
             },
             _ => {
                 return Err(Failure::usage(format!("This command has no options for {}.", mechanism.name))
-                    .next("`strongroom mechanism list` shows what others can do."));
+                    .next("`strongroom mechanism list` shows the other mechanisms and what they support."));
             }
         })
     }

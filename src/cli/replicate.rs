@@ -40,12 +40,14 @@ impl To {
         };
         let slot = slots.into_iter().find(|slot| slot.id == number).ok_or_else(|| {
             Failure::new(format!("There is no slot {number} to replicate to."))
-                .next("`strongroom slot list` shows those of a configuration; --to-config names another one.")
+                .next("`strongroom slot list` shows the slots of a configuration; --to-config selects another \
+                 configuration.")
         })?;
         let token = Token::new(slot);
         token.ready().map_err(|_| {
             Failure::new(format!("The token {} cannot be used.", token.path().display()))
-                .next("`strongroom cluster clone` makes it; `doctor` with its --config and --slot looks at one that is there.")
+                .next("`strongroom cluster clone` creates it; `doctor` with its --config and --slot checks an existing \
+                 one.")
         })?;
         Ok(token)
     }
@@ -56,7 +58,7 @@ impl To {
         let name = self.to_user.clone().or(said).unwrap_or_else(|| here.login.name.clone());
         let user = token.user(&name)?.ok_or_else(|| {
             Failure::new(format!("There is no user {name} at the other token."))
-                .next("say who acts there with --to-user; `strongroom user replicate` takes users there.")
+                .next("select a user of that token with --to-user; `strongroom user replicate` copies users to it.")
         })?;
         let password = match (&self.to_password_file, of_variable) {
             (Some(file), _) => of_file(file)?,
@@ -66,7 +68,7 @@ impl To {
             }
         };
         token.log_in(user.role, Some(&name), &password).map_err(|error| match error {
-            Error::PinIncorrect => Failure::new(format!("The password of {name} there is wrong.")),
+            Error::PinIncorrect => Failure::new(format!("The password of {name} at the other token is wrong.")),
             Error::PinLocked => Failure::new(format!("{name} is locked there.")),
             other => other.into(),
         })
@@ -78,12 +80,12 @@ pub fn at(login: &Arc<Login>) -> Access<'_> {
 }
 
 pub fn refused(what: &str) -> impl Fn(Error) -> Failure {
-    let unchanged = format!("{what} is not there; nothing was changed.");
+    let unchanged = format!("{what} was not replicated; nothing was changed.");
     move |error| match error {
         Error::ActionProhibited | Error::ArgumentsBad | Error::FunctionFailed => Failure::new(&*unchanged),
         Error::UserNotLoggedIn | Error::ObjectHandleInvalid | Error::KeyHandleInvalid => {
             Failure::new(&*unchanged)
-                .next("its owner may do that, or an officer, here and there: --user, --to-user.")
+                .next("log in to both tokens as its owner or as an officer: --user, --to-user.")
         }
         other => other.into(),
     }
@@ -98,7 +100,7 @@ pub fn user(context: &mut Context, name: &str, to: &To) -> Outcome {
         token.replicate_user(officer.access(), name, &other, at(&there)).map_err(refused(name))?;
     other.close();
     let (sentence, done) = match replicated {
-        Taken::Done => (format!("{name} is there now, with the password of here."), 1),
+        Taken::Done => (format!("{name} was replicated, with the same password."), 1),
         _ => (format!("{name} was there already, unchanged."), 0),
     };
     Ok(Answer::done(sentence, json!({ "username": name, "replicated": done })))

@@ -39,10 +39,10 @@ impl Run for Command {
             Command::Request { name } => {
                 change(context, name, Token::request_reset, |user| match user.part {
                     None => {
-                        "A reset is asked for; when enough officers approved it, finish it with \
-                             `strongroom user set-password`."
+                        "Reset requested; when enough officers have approved it, finish it with `strongroom user \
+                         set-password`."
                     }
-                    Some(_) => "The other officers are asked.",
+                    Some(_) => "Requested approval from the other officers.",
                 })
             }
             Command::Approve { name } => {
@@ -54,7 +54,7 @@ impl Run for Command {
                 })
             }
             Command::Cancel { name } => {
-                change(context, name, Token::cancel_reset, |_| "The request is taken back.")
+                change(context, name, Token::cancel_reset, |_| "The request is cancelled.")
             }
             Command::List => list(context),
         }
@@ -70,7 +70,7 @@ fn change(
     let officer = context.officer(false)?;
     let token = context.ready_token()?;
     work(token, officer.access(), name)
-        .map_err(|error| user_unchanged(context, error, &format!("Nothing was done about {name}")))?;
+        .map_err(|error| user_unchanged(context, error, &format!("Nothing was changed for {name}")))?;
     let sentence = token.user(name)?.map_or("", |user| done(&user));
     Ok(Answer::done(sentence, json!({ "username": name })))
 }

@@ -134,7 +134,7 @@ fn add(context: &mut Context, config: &SealConfig) -> Outcome {
         let failure = user_unchanged(context, error, "No seal was added");
         match error {
             Error::ActionProhibited | Error::ArgumentsBad => {
-                failure.next("`strongroom seal status` shows those there are.")
+                failure.next("`strongroom seal status` shows the existing seals.")
             }
             // The token is open already, so this error is about the file or credential for the new seal.
             Error::TokenNotRecognized => Failure::new("No seal was added; nothing was changed.")
@@ -160,20 +160,20 @@ fn remove(context: &mut Context, number: u32, force: bool) -> Outcome {
             _ => failure,
         }
     })?;
-    let sentence = format!("Seal {number} is gone; what opened it opens only earlier copies of the file.");
+    let sentence = format!("Removed seal {number}; its secret now opens only earlier copies of the file.");
     Ok(Answer::done(sentence, json!({ "number": number })))
 }
 
 fn rotate(context: &mut Context, new: Option<&Path>) -> Outcome {
     let config = context.slot()?.seal;
     if new.is_some() && !matches!(config, SealConfig::Passphrase(_)) {
-        return Err(Failure::usage(format!("No passphrase opens this token, but a {}.", described(&config)))
+        return Err(Failure::usage(format!("This token is not sealed with a passphrase, but with a {}.", described(&config)))
             .next("leave --new-passphrase-file out."));
     }
     let new = new.map(of_file).transpose()?;
     let officer = context.officer(false)?;
     let rotated = context.ready_token()?.rotate_seal(officer.access(), new).map_err(|error| {
-        let failure = user_unchanged(context, error, "The seal was not exchanged");
+        let failure = user_unchanged(context, error, "The seal was not rotated");
         match error {
             Error::ActionProhibited => failure.next(
                 "`strongroom seal add` another one, name it in the configuration of every program, and `strongroom \
@@ -185,7 +185,7 @@ fn rotate(context: &mut Context, new: Option<&Path>) -> Outcome {
     let gone = rotated.removed.iter().map(u32::to_string).collect::<Vec<_>>().join(", ");
     let what = match (&config, rotated.new_key) {
         (_, false) => {
-            "the passphrase is the same, the salt is fresh (another one: --new-passphrase-file)".into()
+            "the passphrase is the same, the salt is new (to change the passphrase: --new-passphrase-file)".into()
         }
         (SealConfig::Passphrase(_), true) => format!("{} has the new passphrase", place(&config)),
         _ => format!("{} has a new key. Keep a copy of it", place(&config)),

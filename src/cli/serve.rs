@@ -151,7 +151,7 @@ impl Serve {
         config.service.metrics = self.metrics.address(config.service.metrics)?;
         if config.slots.is_empty() {
             return Err(Failure::new(
-                "No slot of this configuration has a token here: each names a service.",
+                "No slot of this configuration has a local token: each points to a service.",
             )
             .next("give the service a configuration of its own, whose slot has a `path`, or none."));
         }
@@ -229,7 +229,7 @@ fn serve(server: &'static Server, listeners: Vec<Listener>, address: &str) -> Ou
     cluster_sync().stop();
     match ended {
         Ok(()) => Ok(Answer::silence()),
-        Err(error) => Err(Failure::new(format!("The service cannot go on: {error}."))
-            .next("start it again; its log has more.")),
+        Err(error) => Err(Failure::new(format!("The service cannot continue: {error}."))
+            .next("start it again; see its log for details.")),
     }
 }

@@ -46,7 +46,7 @@ pub fn check_path(path: &str) -> Result<(), Failure> {
         "The path \"{}\" has a line break or another control character, which a unit file cannot hold.",
         printable(path)
     );
-    Err(Failure::new(what).next("rename the file or folder, or reach it by a symbolic link."))
+    Err(Failure::new(what).next("rename the file or directory, or use a symbolic link to it."))
 }
 
 /// Returns the directories of all tokens as a list for a unit, each preceded by `prefix`.
@@ -166,7 +166,7 @@ fn likely_owner(file: &Path, error: &std::io::Error) -> Result<u32, Failure> {
             Failure::new(format!("{cause}. Without User=, the service would run as root."))
                 .next("run this command as the token's owner, or as root.")
         })?;
-        notice(format!("{cause}. The unit has User={owner}, the owner of its folder."));
+        notice(format!("{cause}. The unit has User={owner}, the owner of its directory."));
         return Ok(owner);
     }
     let owner = folder_owner.unwrap_or_else(|| rustix::process::geteuid().as_raw());
@@ -187,8 +187,8 @@ pub fn user_of_server(file: &Path) -> Result<String, Failure> {
     let line = user(file)?;
     if line.is_empty() && file.exists() {
         notice(
-            "The token belongs to root, so the unit has no User=: this service would run as root, and others reach it. Give \
-             the token's folder to an account of its own, and print the unit again."
+            "The token belongs to root, so the unit has no User=: this service would run as root, and others can \
+             connect to it. Give the token's directory to a dedicated account, and print the unit again."
                 .into(),
         );
     }

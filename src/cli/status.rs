@@ -37,7 +37,7 @@ fn at_service(context: &mut Context, slot: &RemoteSlot) -> Outcome {
     };
     let place = format!("The token of slot {id} is at the service {service}.");
     if !description.initialized {
-        let next = "There is none yet.\nNext: `strongroom init` makes it, as the service's account.";
+        let next = "There is none yet.\nNext: `strongroom init` creates it, as the service's account.";
         return Ok(Answer::done(format!("{place} {next}"), description));
     }
     let fields = Answer::record(&description).for_people();

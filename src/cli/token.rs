@@ -73,7 +73,7 @@ pub fn described(context: &mut Context) -> Outcome {
     };
     if !initialized {
         let sentence = format!(
-            "There is no token yet at {}.\nNext: `strongroom init` makes it, with an officer and a user.",
+            "There is no token yet at {}.\nNext: `strongroom init` creates it, with an officer and a user.",
             slot.path.display()
         );
         return Ok(Answer::done(sentence, description));
@@ -97,7 +97,7 @@ impl Run for Verify {
             ));
         }
         let failure = Failure::new(format!("The token's file was altered or damaged: {sentence}."))
-            .next("restore it from a backup; what is named above is not served, everything else is.");
+            .next("restore it from a backup; the items listed above are unavailable, everything else still works.");
         Err(report.faults.iter().fold(failure, |failure, fault| failure.because(format!("FAULT  {fault}"))))
     }
 }

@@ -160,7 +160,7 @@ fn list(context: &mut Context) -> Outcome {
     let twin = |name: &str, id: Id| first.get(name).is_some_and(|first| *first < id);
     let any = all.iter().any(|user| twin(&user.name, user.id));
     let note = |name: &str, id: Id| {
-        let note = || format!("another {name} is found by this name: `strongroom user rename {id} NEW-NAME`");
+        let note = || format!("this name resolves to another user {name}: `strongroom user rename {id} NEW-NAME`");
         any.then(|| if twin(name, id) { note() } else { String::new() })
     };
     let users = all.iter().map(|user| Row {
@@ -211,8 +211,7 @@ fn create(context: &mut Context, name: &str, role: Role, file: Option<&Path>) ->
     let data = json!({ "username": name, "role": role.short(), "id": id.to_string() });
     let mut sentence = format!("{name} can log in now: {}.", noun(role));
     if token.user(name)?.is_some_and(|user| user.part == Some(Part::Given)) {
-        sentence += "\nFor a part in resets the officer changes the password first: \
-                     `strongroom user change-password`.";
+        sentence += "\nTo take part in resets, the officer must first change the password: `strongroom user change-password`.";
     }
     Ok(Answer::done(sentence, data))
 }
@@ -226,14 +225,15 @@ fn delete(context: &mut Context, name: &str, destroy: bool) -> Outcome {
         let failure = user_unchanged(context, error, &format!("{name} was not deleted"));
         match error {
             Error::ActionProhibited if owns => failure.next(
-                "--destroy-objects destroys what the user owns, for good; or let the user move it elsewhere first.",
+                "--destroy-objects permanently destroys what the user owns; or let the user move it elsewhere \
+                 first.",
             ),
             _ => failure,
         }
     })?;
     let (places, remark) = configured::left_in_configuration(context, user)?;
     let data = json!({ "username": name, "destroyed_objects": destroyed, "configuration": places });
-    let sentence = format!("{name} is deleted, and {destroyed} private objects with the user.{remark}");
+    let sentence = format!("{name} is deleted, along with {destroyed} private objects.{remark}");
     Ok(Answer::done(sentence, data))
 }
 
@@ -259,8 +259,9 @@ fn lock(context: &mut Context, name: &str) -> Outcome {
         .map_err(|error| user_unchanged(context, error, &format!("{name} was not locked")))?;
     Ok(Answer::done(
         format!(
-            "{name} is locked, and logged out everywhere.\nAfter `strongroom user unlock {name}` the same password is \
-             right again; `strongroom user set-password {name}` gives a new one. Either way, programs must log in again."
+            "{name} is locked, and logged out everywhere.\nAfter `strongroom user unlock {name}` the same \
+             password works again; `strongroom user set-password {name}` sets a new one. Either way, programs \
+             must log in again."
         ),
         json!({ "username": name }),
     ))
@@ -275,7 +276,7 @@ fn unlock(context: &mut Context, name: &str) -> Outcome {
         .map_err(|error| user_unchanged(context, error, &format!("{name} was not unlocked")))?;
     let sentence = match was_locked {
         true => format!("{name} is unlocked."),
-        false => format!("{name} was not locked; earlier wrong passwords count no more."),
+        false => format!("{name} was not locked; the count of failed logins was reset."),
     };
     Ok(Answer::done(sentence, json!({ "username": name })))
 }
@@ -305,21 +306,22 @@ fn change_password(
     ignored::unless(
         destroys,
         "--destroy-objects",
-        "only the reset policy destroys removes a crypto user's objects",
+        "only the reset policy \"destroys\" removes a crypto user's objects",
     );
     if destroys && !destroy_objects {
         return Err(Failure::new(format!(
-            "The reset policy is destroys: with a new password by an officer {name} loses all private objects; \
-             nothing was changed."
+            "The reset policy is \"destroys\": if an officer sets a new password, {name} loses all private \
+             objects; nothing was changed."
         ))
-        .next(format!("`strongroom user unlock {name}` ends a lock and keeps them; --destroy-objects goes on.")));
+        .next(format!("`strongroom user unlock {name}` unlocks the user and keeps them; --destroy-objects proceeds with the \
+         reset.")));
     }
     let officer = context.officer(file.is_none())?;
     let slot = context.slot()?;
     let password = context.options.identity.new_password(&slot, file, &name, false)?;
     let ended = token
         .give_password(officer.access(), &name, &password, end_logins)
-        .map_err(|error| user_unchanged(context, error, &format!("{name} has no new password")))?;
+        .map_err(|error| user_unchanged(context, error, &format!("The password of {name} was not changed")))?;
     let sentence = format!("{name} has a new password and is not locked.");
     Ok(with_logins(context, sentence, (&name, ended), &format!("user set-password {name}")))
 }
@@ -340,8 +342,9 @@ fn with_logins(
              token: {programs}."
         ),
         (false, _) => format!(
-            "Programs that are logged in as {name} stay so; `strongroom {command} --end-logins` ends that.\nServers that log \
-             in again in each new worker, such as nginx and Apache, fail until they have the new password and are restarted."
+            "Programs that are logged in as {name} stay logged in; `strongroom {command} --end-logins` logs them \
+             out.\nServers that log in again in each new worker, such as nginx and Apache, fail until they have \
+             the new password and are restarted."
         ),
     };
     let data = json!({ "username": name, "logins_ended": ended, "programs": programs });
@@ -356,10 +359,10 @@ fn recall(context: &mut Context, file: Option<&Path>) -> Outcome {
         None => ask(&format!("Former password of {name}"), "--former-password-file")?,
     };
     context.ready_token()?.recall(person.access(), &former).map_err(|error| match error {
-        Error::PinIncorrect | Error::ActionProhibited => Failure::new("Nothing was opened by this password."),
+        Error::PinIncorrect | Error::ActionProhibited => Failure::new("This password did not decrypt anything."),
         other => other.into(),
     })?;
-    let sentence = format!("{name} opens now what was encrypted for this former password.");
+    let sentence = format!("{name} can now access what was encrypted for this former password.");
     Ok(Answer::done(sentence, json!({ "username": name })))
 }
 
@@ -397,11 +400,11 @@ fn change_own(context: &mut Context, person: &Person, file: Option<&Path>, end_l
     let ended = context
         .library()?
         .change_password(person.session, &named(&old), &named(&new), end_logins)
-        .map_err(|error| user_unchanged(context, error, &format!("{name} has no new password")))?;
+        .map_err(|error| user_unchanged(context, error, &format!("The password of {name} was not changed")))?;
     let mut sentence = format!("{name} has a new password.");
     if context.ready_token()?.user(&name)?.is_some_and(|user| user.part == Some(Part::Waits)) {
-        sentence += "\nFor a part in resets the other officers say yes: \
-                     `strongroom reset request` and `approve` with this officer's name.";
+        sentence += "\nTo take part in resets, this officer needs the other officers' approval: `strongroom reset request` \
+         and `approve` with this officer's name.";
     }
     if context.terminal().is_some_and(|held| held.name == name) {
         terminal::end(&context.token_name()?);

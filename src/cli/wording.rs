@@ -42,7 +42,7 @@ pub fn user_unchanged(context: &mut Context, error: Error, unchanged: &str) -> F
 /// The failure for a password that is too short or too long.
 pub fn bad_length(least: usize) -> Failure {
     Failure::new(format!(
-        "A password has {least} to {} bytes; nothing was changed.",
+        "A password must have {least} to {} bytes; nothing was changed.",
         strongroom_token::MAX_PIN_LENGTH
     ))
     .next("choose another one.")

@@ -81,7 +81,7 @@ pub fn unsupported_key(path: &Path, what: &str) -> Problem {
 
 pub fn multi_prime(path: &Path) -> Problem {
     damaged(path, "its RSA key has more than two primes")
-        .next("make a new key here: such a key cannot be converted.")
+        .next("generate a new key in Strongroom: such a key cannot be converted.")
 }
 
 /// Returns the name of the algorithm in an AlgorithmIdentifier; for PBES2, the names of its KDF and its cipher.
@@ -189,7 +189,7 @@ fn curve(path: &Path, parameters: Option<&Element<'_>>, is_private: bool) -> Pro
         Some((Element { tag: SEQUENCE, .. }, _)) => {
             let (what, options) = if is_private { ("key", "") } else { ("public key", "-pubin -pubout ") };
             let file = quoted(path);
-            damaged(path, &format!("its {what} has its curve written out instead of named")).next(format!(
+            damaged(path, &format!("its {what} has explicit curve parameters instead of a named curve")).next(format!(
                 "`openssl pkey {options}-in {file} -ec_param_enc named_curve -out new.pem` names the curve."
             ))
         }
@@ -245,7 +245,7 @@ fn content_info(path: &Path, kind: ObjectIdentifier, content: Option<&Element<'_
         },
         rfc5911::ID_ENVELOPED_DATA | rfc5911::ID_CT_AUTH_ENVELOPED_DATA => {
             no_key(path, "an encrypted message (PKCS#7 or CMS enveloped data)")
-                .next("`openssl cms -decrypt` opens it with the recipient's key.")
+                .next("`openssl cms -decrypt` decrypts it with the recipient's key.")
         }
         other => no_key(path, &format!("a PKCS#7 or CMS message of the type {}", name(other))),
     }
@@ -265,7 +265,7 @@ fn signed(path: &Path, tags: &[u8]) -> Option<Problem> {
         [INTEGER, SEQUENCE, _, SEQUENCE, INTEGER, ..] => {
             damaged(path, "it is an attribute certificate, which has no public key")
         }
-        [SEQUENCE, IA5_STRING] => no_key(path, "a certificate request of Netscape (SPKAC)"),
+        [SEQUENCE, IA5_STRING] => no_key(path, "a Netscape certificate request (SPKAC)"),
         _ if tags.contains(&GENERALIZED_TIME) => no_key(path, "an OCSP response"),
         _ => return None,
     })

@@ -43,7 +43,7 @@ impl Fault {
     pub fn of(self, path: &Path, unsupported: impl FnOnce() -> Problem) -> Problem {
         match self {
             Fault::Unsupported => unsupported(),
-            Fault::Endless => damaged(path, "its password would have to be stretched without end"),
+            Fault::Endless => damaged(path, "the cost parameters of its password KDF are too high"),
             Fault::Password => wrong_password(path),
         }
     }

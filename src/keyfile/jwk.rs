@@ -54,7 +54,7 @@ pub fn items(path: &Path, text: &str) -> Option<Result<Vec<Item>, Problem>> {
     };
     let read = |key: &Key<'_>| {
         if !["RSA", "EC", "OKP", "oct"].contains(&key.kty) {
-            let what = format!("it is a JSON Web Key of the type {:?}, which is not here", key.kty);
+            let what = format!("it is a JSON Web Key of the type {:?}, which is not supported", key.kty);
             return Err(damaged(path, &what).next(IMPORTABLE));
         }
         if let Some(curve) = key.crv.filter(|curve| matches!(key.kty, "EC" | "OKP") && !is_supported(curve)) {

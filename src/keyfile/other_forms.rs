@@ -40,56 +40,56 @@ pub const DH_PARAMETERS: &str = "DH PARAMETERS";
 pub const DSA_PARAMETERS: &str = "DSA PARAMETERS";
 pub const EC_PARAMETERS: &str = "EC PARAMETERS";
 
-const A_REQUEST: &str = "a request for a certificate, and no key";
-const CERTIFIED: &str = "import the certificate that the CA makes of it.";
-const DH_GROUP: &str = "Diffie-Hellman parameters, and no key";
+const A_REQUEST: &str = "a certificate request, not a key";
+const CERTIFIED: &str = "import the certificate that the CA issues for it.";
+const DH_GROUP: &str = "Diffie-Hellman parameters, not a key";
 const THE_KEY: &str = "import the key itself.";
 const OPENPGP: &str = "a key of OpenPGP";
-const GNUPG: &str = "GnuPG keeps it; make a new key here.";
-const NEBULA: &str = "a key or a certificate of Nebula";
+const GNUPG: &str = "leave it in GnuPG; generate a new key in Strongroom.";
+const NEBULA: &str = "a Nebula key or certificate";
 const COSIGN: &str = "a key of cosign";
-const COSIGNED: &str = "make a new key here; cosign signs with it by PKCS#11.";
+const COSIGNED: &str = "generate a new key in Strongroom; cosign can sign with it through PKCS#11.";
 const AGE: &str = "encrypted by age";
-const AGE_OPENS: &str = "`age --decrypt --output new.pem FILE` opens it.";
-const STAYS: &str = "it stays there; make a new key here.";
+const AGE_OPENS: &str = "`age --decrypt --output new.pem FILE` decrypts it.";
+const STAYS: &str = "it cannot be exported; generate a new key in Strongroom.";
 
 const FORMS: &[Form] = &[
     form(
         Start(b"\xfe\xed\xfe\xed"),
-        "a key store of Java (JKS)",
+        "a Java key store (JKS)",
         "`keytool -importkeystore -srckeystore FILE -destkeystore new.p12 -deststoretype PKCS12` converts it.",
     ),
     form(
         Start(b"\xce\xce\xce\xce"),
-        "a key store of Java (JCEKS)",
+        "a Java key store (JCEKS)",
         "`keytool -importkeystore -srckeystore FILE -srcstoretype JCEKS -destkeystore new.p12 -deststoretype PKCS12` \
          converts it.",
     ),
     form(
         // The format version, followed by the salt length.
         Like(|bytes| matches!(bytes, [0, 0, 0, 1 | 2, 0, 0, 0, 20, ..])),
-        "a key store of Bouncy Castle (BKS)",
+        "a Bouncy Castle key store (BKS)",
         "`keytool -importkeystore -srckeystore FILE -srcstoretype BKS -destkeystore new.p12 -deststoretype PKCS12 \
          -provider org.bouncycastle.jce.provider.BouncyCastleProvider -providerpath bcprov.jar` converts it.",
     ),
     form(
         Start(b"SQLite format 3\0"),
         "a database, perhaps another token's",
-        "`strongroom key import pkcs11 MODULE` takes keys of a token by its PKCS#11 library.",
+        "`strongroom key import pkcs11 MODULE` imports a token's keys through its PKCS#11 library.",
     ),
     form(
         Start(b"\x1e\xf1\xb5\xb0"),
-        "a private key of Windows (PVK)",
+        "a Windows private key (PVK)",
         "`openssl rsa -provider legacy -provider default -inform PVK -in FILE -out new.pem` converts it.",
     ),
     form(
         Start(b"\x07\x02\0\0"),
-        "a private key of Windows (a key blob)",
+        "a Windows private key (a key blob)",
         "`openssl rsa -inform MSBLOB -in FILE -out new.pem` converts it.",
     ),
     form(
         Start(b"\x06\x02\0\0"),
-        "a public key of Windows (a key blob)",
+        "a Windows public key (a key blob)",
         "`openssl rsa -pubin -inform MSBLOB -in FILE -out new.pem` converts it.",
     ),
     form(
@@ -102,14 +102,14 @@ const FORMS: &[Form] = &[
     // The MAC also covers the comment, whose encoding depends on the Windows system that wrote the file.
     form(
         Like(|bytes| bytes.starts_with(b"PuTTY-User-Key-File-") && std::str::from_utf8(bytes).is_err()),
-        "a key of PuTTY whose comment is not in UTF-8",
+        "a PuTTY key whose comment is not in UTF-8",
         "`puttygen FILE -O private-openssh -o new` converts it.",
     ),
     form(Start(b"== ed25519v1-secret"), "a key of Tor", STAYS),
     form(
         Start(b"$ANSIBLE_VAULT;"),
         "encrypted by Ansible",
-        "`ansible-vault decrypt --output new.pem FILE` opens it.",
+        "`ansible-vault decrypt --output new.pem FILE` decrypts it.",
     ),
     form(Start(b"age-encryption.org/"), AGE, AGE_OPENS),
     form(Words("AGE-SECRET-KEY-"), "a key of age", STAYS),
@@ -118,58 +118,59 @@ const FORMS: &[Form] = &[
     form(Words("[Interface]"), "a configuration of WireGuard", STAYS),
     form(
         Words("<RSAKeyValue>"),
-        "a key of .NET (RSAKeyValue)",
+        "a .NET key (RSAKeyValue)",
         "in PowerShell, `$key = [Security.Cryptography.RSA]::Create(); $key.FromXmlString((Get-Content -Raw FILE)); \
          $key.ExportPkcs8PrivateKeyPem() > new.pem` converts it.",
     ),
     form(
         Words("Private-key-format: v1"),
-        "a DNSSEC key of BIND",
-        "make a new key here; BIND signs with it by PKCS#11.",
+        "a BIND DNSSEC key",
+        "generate a new key in Strongroom; BIND can sign with it through PKCS#11.",
     ),
-    form(Words("-cert-v01@openssh.com "), "a certificate of OpenSSH, and no key", THE_KEY),
+    form(Words("-cert-v01@openssh.com "), "an OpenSSH certificate, not a key", THE_KEY),
     form(
         Words("\"encrypted_key\""),
         "an encrypted JSON Web Key",
-        "`step crypto jwe decrypt < FILE > new.json` opens it.",
+        "`step crypto jwe decrypt < FILE > new.json` decrypts it.",
     ),
-    form(Start(b"{"), "JSON without a valid JSON Web Key", "export the key as PEM where it comes from."),
+    form(Start(b"{"), "JSON without a valid JSON Web Key", "export the key as PEM from its source."),
     form(
         Words("pkcs7-signature"),
         "a signed S/MIME message",
-        "`openssl smime -pk7out -in FILE -out new.pem` takes out the signature with its certificates.",
+        "`openssl smime -pk7out -in FILE -out new.pem` extracts the signature with its certificates.",
     ),
     form(
         Words("pkcs7-mime"),
         "an S/MIME message",
-        "if it is signed, `openssl smime -pk7out -in FILE -out new.pem` takes out the signature with its certificates.",
+        "if it is signed, `openssl smime -pk7out -in FILE -out new.pem` extracts the signature with its \
+         certificates.",
     ),
     form(
         Words("---- BEGIN SSH2 ENCRYPTED PRIVATE KEY"),
-        "a private key of SSH.com",
+        "an SSH.com private key",
         "`puttygen FILE -O private-openssh -o new` converts it.",
     ),
-    form(Start(b"SSH PRIVATE KEY FILE FORMAT 1"), "a key of SSH version 1", "make a new key here."),
+    form(Start(b"SSH PRIVATE KEY FILE FORMAT 1"), "an SSH version 1 key", "generate a new key in Strongroom."),
     form(Block(REQUEST), A_REQUEST, CERTIFIED),
     form(Block("NEW CERTIFICATE REQUEST"), A_REQUEST, CERTIFIED),
     form(
         Block(REVOCATIONS),
-        "a list of revoked certificates, and no key",
+        "a certificate revocation list, not a key",
         "leave it where programs read it.",
     ),
     form(Block(DH_PARAMETERS), DH_GROUP, THE_KEY),
     form(Block("X9.42 DH PARAMETERS"), DH_GROUP, THE_KEY),
-    form(Block(DSA_PARAMETERS), "DSA parameters, and no key", THE_KEY),
-    form(Block(EC_PARAMETERS), "EC parameters (a curve), and no key", THE_KEY),
+    form(Block(DSA_PARAMETERS), "DSA parameters, not a key", THE_KEY),
+    form(Block(EC_PARAMETERS), "EC parameters (a curve), not a key", THE_KEY),
     form(Block(DSA), "a DSA key, which is not supported", IMPORTABLE),
     form(Block("DSA PUBLIC KEY"), "a DSA key, which is not supported", IMPORTABLE),
-    form(Block("PGP SIGN"), "a signature of OpenPGP, and no key", "`gpg --verify FILE` checks it."),
-    form(Block("SSH SIGNATURE"), "a signature of OpenSSH, and no key", "`ssh-keygen -Y verify` checks it."),
-    form(Block("OpenVPN"), "a static key of OpenVPN", STAYS),
+    form(Block("PGP SIGN"), "an OpenPGP signature, not a key", "`gpg --verify FILE` checks it."),
+    form(Block("SSH SIGNATURE"), "an OpenSSH signature, not a key", "`ssh-keygen -Y verify` checks it."),
+    form(Block("OpenVPN"), "an OpenVPN static key", STAYS),
     form(Block("TSS2"), "a key that is bound to a TPM", STAYS),
     form(Block("PGP PRIVATE KEY"), OPENPGP, GNUPG),
     form(Block("PGP PUBLIC KEY"), OPENPGP, "GnuPG keeps it."),
-    form(Block("PGP MESSAGE"), "encrypted by OpenPGP", "`gpg --output new.pem --decrypt FILE` opens it."),
+    form(Block("PGP MESSAGE"), "encrypted by OpenPGP", "`gpg --output new.pem --decrypt FILE` decrypts it."),
     form(Block("AGE ENCRYPTED FILE"), AGE, AGE_OPENS),
     form(Block("ENCRYPTED COSIGN"), COSIGN, COSIGNED),
     form(Block("ENCRYPTED SIGSTORE"), COSIGN, COSIGNED),
@@ -240,5 +241,5 @@ pub fn blocks(path: &Path, text: &[u8]) -> Problem {
 /// Returns the error for a private key that is encrypted with an unsupported scheme, such as PBES1.
 pub fn old_encryption(path: &Path, what: &str) -> Problem {
     let command = "openssl pkcs8 -topk8 -provider legacy -provider default -in";
-    damaged(path, what).next(format!("`{command} {} -out new.pem` encrypts it anew.", quoted(path)))
+    damaged(path, what).next(format!("`{command} {} -out new.pem` re-encrypts it.", quoted(path)))
 }

@@ -70,7 +70,7 @@ struct Bag {
 /// would otherwise overwrite its input while reading it.
 fn anew(path: &Path) -> String {
     let command = "openssl pkcs12 -provider legacy -provider default -nodes -in";
-    format!("`{command} {} -out new.pem` takes out what is in it; import that, and delete it.", quoted(path))
+    format!("`{command} {} -out new.pem` extracts its contents; import that file, then delete it.", quoted(path))
 }
 
 /// Splits a PFX into the authenticated content and its MacData, if any.
@@ -199,7 +199,7 @@ fn secret(path: &Path, info: &[u8]) -> Result<Kind, Problem> {
     };
     match read() {
         Some((algorithm, key)) if algorithm.starts_with(AES) => Ok(Kind::Secret(CKK_AES, Secret::from(key))),
-        _ => Err(damaged(path, "it holds a secret key that is no AES key")),
+        _ => Err(damaged(path, "it holds a secret key that is not an AES key")),
     }
 }
 
@@ -214,7 +214,7 @@ fn belongs(path: &Path, key: &Bag, bags: &[Bag]) -> Result<(), Problem> {
         let named =
             certificate.ok().and_then(|(_, certificate)| public_key(certificate.public_key().raw).ok());
         if named.is_none_or(|named| named.info != info) {
-            return Err(damaged(path, "the certificate that it names for its key is of another key"));
+            return Err(damaged(path, "the certificate that it pairs with its key belongs to another key"));
         }
     }
     Ok(())

@@ -109,12 +109,12 @@ impl<'a> Passwords<'a> {
 }
 
 pub fn damaged(path: &Path, what: &str) -> Problem {
-    Problem::new(format!("{}: {what}; nothing was imported of it.", path.display()))
+    Problem::new(format!("{}: {what}; nothing was imported from it.", path.display()))
 }
 
 pub fn wrong_password(path: &Path) -> Problem {
     damaged(path, "the password is wrong").next(
-        "type it again, or give it by --key-password-file. If it is the right one, the file was altered.",
+        "type it again, or pass it with --key-password-file. If it is the right one, the file was altered.",
     )
 }
 
@@ -132,7 +132,7 @@ pub fn file(path: &Path) -> Result<Secret, Problem> {
     match bytes.len() as u64 {
         0 => Err(damaged(path, "the file is empty")),
         length if length > LARGEST => {
-            Err(damaged(path, "the file is larger than 4 MiB, and no file of keys"))
+            Err(damaged(path, "the file is larger than 4 MiB, too large for a key file"))
         }
         _ => Ok(Secret::from(bytes)),
     }
@@ -153,9 +153,9 @@ pub fn secret(path: &Path, encoding: Option<Encoding>) -> Result<Secret, Problem
         None if is_text(&bytes) => {
             return Err(damaged(
                 path,
-                "this is text, and would be another key than the one that it stands for",
+                "this is text, and importing it as raw bytes would give a different key from the one it encodes",
             )
-            .next("say --encoding hex or base64; or binary, if these characters are the key."));
+            .next("specify --encoding hex or base64; or binary, if these characters are the key."));
         }
         None | Some(Encoding::Binary) => return Ok(bytes),
         Some(Encoding::Hex) => (text().and_then(decode_hex), "this is not hex"),
@@ -334,7 +334,7 @@ fn of_pkcs12(path: &Path, bytes: &[u8], passwords: &mut Passwords<'_>) -> Result
 }
 
 fn not_pkcs12(path: &Path) -> Problem {
-    damaged(path, "this is no PKCS#12 file").next("`strongroom key import FILE` finds out what a file is.")
+    damaged(path, "this is not a PKCS#12 file").next("`strongroom key import FILE` detects the file's format.")
 }
 
 /// Parses JSON Web Keys, SSH keys, and base64-encoded DER without PEM's BEGIN and END lines.

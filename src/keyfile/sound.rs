@@ -25,7 +25,7 @@ pub struct Half {
 }
 
 fn unsound(what: impl Into<String>) -> Problem {
-    Problem::new(what).next("only sound keys are imported; ask the one who made it.")
+    Problem::new(what).next("only valid keys are imported; contact whoever generated it.")
 }
 
 /// Returns the reason why no token can use this RSA key, regardless of configuration, or `None` if it is usable.
@@ -35,7 +35,7 @@ fn invalid(bits: u64, exponent: &[u8]) -> Option<String> {
             Some(format!("RSA keys have 1024 to 8192 bits, and this one has {bits}."))
         }
         Some(last) if last & 1 == 1 && exponent != [1] => None,
-        _ => Some("Its public exponent is 1 or even, and so of no RSA key.".into()),
+        _ => Some("Its public exponent is 1 or even, which is invalid for RSA.".into()),
     }
 }
 

@@ -47,7 +47,7 @@ fn unreadable_private(path: &Path, bytes: &[u8]) -> Problem {
         Some([_, algorithm]) if !is_supported(&algorithm) => other_kind(path, &algorithm),
         Some([cipher, _]) if cipher.parse::<ssh_key::Cipher>().is_err() => {
             damaged(path, &format!("it is encrypted with {cipher}, which is not supported"))
-                .next("`ssh-keygen -p -Z aes256-ctr -f FILE` encrypts it anew.")
+                .next("`ssh-keygen -p -Z aes256-ctr -f FILE` re-encrypts it.")
         }
         Some(_) => broken(),
     }

@@ -150,7 +150,7 @@ impl Create {
             let data = json!({ "label": label, "id": key.id, "skipped": true });
             return Ok(Some(Answer::done(format!("{label} exists already; no key was created."), data)));
         };
-        Err(Failure::new(format!("There is a key {label} already, but {difference}; no key was created."))
+        Err(Failure::new(format!("A key {label} already exists, but {difference}; no key was created."))
             .next("choose another label, or give the options that describe that key."))
     }
 
@@ -165,13 +165,13 @@ impl Create {
             return Ok(());
         }
         let question = format!(
-            "There is a key {label} already; `strongroom key rotate {}` makes its next version.\n\
-             Make another key of the same name? [yes/no] ",
+            "A key {label} already exists; `strongroom key rotate {}` creates its next version.\nCreate another \
+             key with the same name? [yes/no] ",
             argument(label)
         );
         match ask::agrees(question) {
             true => Ok(()),
-            false => Err(Failure::new("No key was made.")),
+            false => Err(Failure::new("No key was created.")),
         }
     }
 }

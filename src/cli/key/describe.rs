@@ -195,7 +195,7 @@ pub fn public_info(session: &Session, name: &str) -> Result<Vec<u8>, Failure> {
     match &mut found[..] {
         [one] => Ok(std::mem::take(one)),
         [] => Err(Failure::new(format!("There is no key pair {name} that you can see."))
-            .next("`strongroom key list` shows what there is.")),
+            .next("`strongroom key list` shows the available keys.")),
         _ => Err(ambiguous(session, "key pairs", name, &keys)),
     }
 }

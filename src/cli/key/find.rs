@@ -98,7 +98,8 @@ pub fn find_one(session: &Session, key: &str, classes: &[u64]) -> Result<Handle,
                 !classes.contains(&CKO_PUBLIC_KEY) && !called(session, key, &[CKO_PUBLIC_KEY])?.is_empty();
             let next = match half {
                 true => {
-                    "the public key of this name is another object: `key info` and `key delete` take --class public."
+                    "the public key with this name is a separate object: `key info` and `key delete` take --class \
+                     public."
                 }
                 false => "`strongroom key list` shows what is yours and what is shared with you.",
             };
@@ -122,8 +123,8 @@ pub fn tell_namesakes(session: &Session, label: &str) -> Result<(), Failure> {
             // Java shows no public keys.
             let java = if word.is_empty() { ", and Java loses the alias" } else { "" };
             notice(format!(
-                "{many} {word}keys are called {label} now; programs that search by label take any of them{java}. \
-                 `strongroom key list` shows their ids."
+                "{many} {word}keys are called {label} now; programs that search by label may use any of \
+                 them{java}. `strongroom key list` shows their ids."
             ));
         }
     }

@@ -248,15 +248,15 @@ pub fn template(base: Vec<Assignment>, said: &[Assignment], share_with: &[String
 /// Adds advice to the key generation errors that the user can fix.
 fn refused(error: Error) -> Failure {
     match error {
-        Error::KeySizeRange => Failure::new("No key has that length; none was made.")
+        Error::KeySizeRange => Failure::new("That key length is not supported; no key was created.")
             .next("AES: 16, 24 or 32 bytes; RSA: 2048 to 8192 bits in steps of 128; a secret: up to 64 KiB."),
-        Error::ArgumentsBad => Failure::new("No key was made.")
+        Error::ArgumentsBad => Failure::new("No key was created.")
             .next("`strongroom user list` shows whom a key can be shared with: crypto users (CU)."),
         Error::AttributeValueInvalid => Failure::from(error)
             .next("correct what is named above; `strongroom user list` shows whom a key can be shared with."),
         Error::AttributeTypeInvalid | Error::AttributeReadOnly | Error::TemplateInconsistent => {
             Failure::from(error)
-                .next("leave out the attribute that such a key does not have or cannot be given.")
+                .next("omit the attribute that this key type does not have, or that cannot be set.")
         }
         other => other.into(),
     }

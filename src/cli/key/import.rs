@@ -202,7 +202,7 @@ fn walked(paths: &[PathBuf], extensions: &[&str]) -> Result<Vec<PathBuf>, Failur
                 path.display(),
                 extensions.join(", ")
             ))
-            .next("name the files themselves."));
+            .next("specify the files individually."));
         }
         files.extend(found);
     }
@@ -312,11 +312,11 @@ fn summary(noun: &str, rows: Vec<Row>, reasons: &[String], placing: &Placing, is
         return Ok(answer);
     }
     let next = match failed == all {
-        _ if mendable == 0 => "let programs use these where they are until they, or new keys, are here.",
-        _ if is_dry_run => "mend that, and run it without --dry-run.",
-        true => "mend that, and run it again.",
-        false if placing.skip_existing => "the others are in the token; mend these, and run it again.",
-        false => "the others are in the token; mend these, and run it again with --skip-existing.",
+        _ if mendable == 0 => "keep using these keys in the source token until they are imported or replaced by new keys.",
+        _ if is_dry_run => "fix the errors, and run it without --dry-run.",
+        true => "fix the errors, and run it again.",
+        false if placing.skip_existing => "the others are in the token; fix the failed ones, and run it again.",
+        false => "the others are in the token; fix the failed ones, and run it again with --skip-existing.",
     };
     let verb = if is_dry_run { "would not be" } else { "were not" };
     let failure = Failure::new(format!("{failed} of {all} {noun}s {verb} imported.")).next(next);
@@ -329,8 +329,8 @@ impl Run for Import {
         if let Some(command) = command {
             return match paths.is_empty() {
                 true => command.run(context),
-                false => Err(Failure::usage("Files go after the kind that they are said to be.")
-                    .next("leave the kind out; a file that is called so is ./NAME.")),
+                false => Err(Failure::usage("File names must come after the format subcommand.")
+                    .next("omit the subcommand; if a file has the same name as a subcommand, write ./NAME.")),
             };
         }
         let mut passwords = password.reader();

@@ -19,9 +19,9 @@ pub fn must_not_be_credentials(session: &Session, key: Handle) -> Result<(), Fai
     match store_of_credentials(session, key)? {
         None => Ok(()),
         Some(store) => Err(Failure::new(format!(
-            "With this key AWS KMS signs its requests to the key store {store}; nothing was changed."
+            "AWS KMS uses this key to sign its requests to the key store {store}; nothing was changed."
         ))
-        .next(format!("`strongroom kms rotate-credentials {store}` makes new credentials."))),
+        .next(format!("`strongroom kms rotate-credentials {store}` creates new credentials."))),
     }
 }
 

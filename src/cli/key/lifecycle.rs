@@ -98,7 +98,7 @@ fn date(text: &str) -> Result<Date, String> {
     }
     let digits: Vec<u8> = text.bytes().filter(|byte| *byte != b'-').collect();
     let date = digits.try_into().ok().filter(|date| validity::day(date).is_some());
-    date.map(|date| Date(Some(date))).ok_or_else(|| "a day is YYYY-MM-DD, or none".to_owned())
+    date.map(|date| Date(Some(date))).ok_or_else(|| "expected a date as YYYY-MM-DD, or none".to_owned())
 }
 
 impl Command {
@@ -182,7 +182,7 @@ fn suspend(session: &Session, key: &str, suspended: bool, only: Only) -> Outcome
     session.modify(found, change).map_err(|error| refused_to(session, found, error, key))?;
     let sentence = match suspended {
         true => {
-            format!("{key} is suspended: nobody uses it until `strongroom key resume {}`.", argument(key))
+            format!("{key} is suspended: it cannot be used until you run `strongroom key resume {}`.", argument(key))
         }
         false => format!("{key} can be used again."),
     };
@@ -212,12 +212,12 @@ fn set_validity(
     for one in [found].iter().chain(&halves) {
         session.modify(*one, changes.clone()).map_err(|error| match error {
             Error::TemplateInconsistent => {
-                Failure::new("Nothing was changed: the first day comes after the last one.")
+                Failure::new("Nothing was changed: the start date is after the end date.")
                     .next("give both --from and --until.")
             }
             Error::AttributeReadOnly => {
-                Failure::new(format!("Nothing was changed: a newer version took the place of {key}."))
-                    .because("Its last day can only come earlier.")
+                Failure::new(format!("Nothing was changed: a newer version has replaced {key}."))
+                    .because("Its end date can only be moved earlier.")
             }
             other => refused_to(session, found, other, key),
         })?;
@@ -231,7 +231,7 @@ fn set_validity(
     };
     let (from, until) = (date(CKA_START_DATE)?, date(CKA_END_DATE)?);
     let sentence = match (&*from, &*until) {
-        ("", "") => format!("{key} has no limits of time."),
+        ("", "") => format!("{key} has no start or end date."),
         (from, "") => format!("{key} may be used from {from} on."),
         ("", until) => format!("{key} may be used until {until}."),
         (from, until) => format!("{key} may be used from {from} until {until}."),
@@ -242,9 +242,9 @@ fn set_validity(
 /// Asks for confirmation at the terminal. Scripts pass --yes instead.
 fn confirm(what: &str) -> Result<(), Failure> {
     if !ask::is_somebody_there() {
-        return Err(Failure::new("Nothing was deleted: there is no terminal to ask.").next("give --yes."));
+        return Err(Failure::new("Nothing was deleted: there is no terminal to ask for confirmation.").next("give --yes."));
     }
-    let question = format!("Delete {what} for good? What it encrypted is lost with it. Type yes: ");
+    let question = format!("Delete {what} permanently? Data that it encrypted can no longer be decrypted. Type yes: ");
     match &*ask::answer(question) {
         "yes" => Ok(()),
         _ => Err(Failure::new("Nothing was deleted.")),

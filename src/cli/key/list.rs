@@ -198,7 +198,7 @@ pub fn list(
     let (found, more) = session.list(filter, DESCRIBED, most)?;
     if more > 0 {
         output::notice(format!(
-            "{most} of {} objects were looked at. `strongroom key list | less` shows all keys, and \
+            "Only {most} of {} objects were examined. `strongroom key list | less` shows all keys, and \
              `strongroom key list TEXT` those with TEXT in their label.",
             most + more
         ));

@@ -58,16 +58,17 @@ pub fn not_allowed(error: Error, key: &str, other: &str, work: &str) -> Failure 
     let code = error.name();
     match error {
         Error::KeyFunctionNotPermitted => Failure::new(format!(
-            "{key} may not {work}: its {work} attribute is false, it works on data, or it is not to be used now. ({code})"
+            "{key} may not {work}: its {work} attribute is false, it has a data usage such as encrypt, or it is \
+             not currently usable. ({code})"
         ))
         .next(format!(
-            "`strongroom key info {}` shows what it is for; that came with the key. One for this and nothing else is made \
-             with `--attributes wrap=true unwrap=true`.",
+            "`strongroom key info {}` shows its usages, which were set at creation. Create a dedicated wrapping \
+             key with `--attributes wrap=true unwrap=true`.",
  argument(key)
         )),
         Error::KeyUnextractable => {
             Failure::new(format!("{other} never leaves the token: its extractable attribute is false. ({code})"))
-                .next("that cannot be changed; make a new key with extractable=true, if it is to be taken out.")
+                .next("that cannot be changed; if you need an exportable key, generate a new one with extractable=true.")
         }
         other => other.into(),
     }

@@ -12,7 +12,7 @@ pub fn refused(error: Error, key: &str) -> Failure {
     match error {
         Error::ActionProhibited => {
             Failure::new(format!("Only the owner of {key} may do that; nothing was changed."))
-                .next("`strongroom key list` shows whose it is.")
+                .next("`strongroom key list` shows its owner.")
         }
         Error::ArgumentsBad | Error::AttributeValueInvalid => Failure::new("Nothing was changed.")
             .next("`strongroom user list` shows everyone; keys are for crypto users (CU)."),
@@ -27,7 +27,7 @@ pub fn refused_to(session: &Session, found: Handle, error: Error, key: &str) -> 
     let is_own = || session.logged_in().ok().flatten().is_some_and(|user| Some(user.name) == owner);
     match error {
         Error::ActionProhibited if is_own() => {
-            Failure::new(format!("{key} itself forbids that, also to its owner; nothing was changed."))
+            Failure::new(format!("{key} itself forbids that, even for its owner; nothing was changed."))
                 .next(format!("`strongroom key info {}` shows what it allows.", argument(key)))
         }
         other => refused(other, key),

@@ -110,7 +110,7 @@ pub fn key(context: &mut Context, key: &str, KeyTo { to, only }: &KeyTo) -> Outc
     let belongings = token.replicate_belongings(person.access(), &replicated, &other, at(&there));
     other.close();
     let belongings = belongings.map_err(|error| {
-        Failure::new(format!("{key} is there, but not all of its public keys and certificates."))
+        Failure::new(format!("{key} was replicated, but not all of its public keys and certificates."))
             .because(format!("{} ({})", error.cause(), error.name()))
             .next("run the command again.")
     })?;
@@ -129,7 +129,7 @@ pub fn key(context: &mut Context, key: &str, KeyTo { to, only }: &KeyTo) -> Outc
     };
     if !stays.is_empty() {
         sentence +=
-            &format!("\n{} there later, and left so.", listed(&stays, ["was changed", "were changed"]));
+            &format!("\n{} more recently at the clone, and not overwritten.", listed(&stays, ["was changed", "were changed"]));
     }
     let data = json!({
         "key": key, "replicated": done.len(), "same": same.len(), "newer": stays.len(), "versions": labels,
@@ -162,7 +162,7 @@ fn belonging_sentence(belonging: &Belonging) -> Option<String> {
         BelongingOutcome::Unchanged => return None,
         BelongingOutcome::NewerAtClone => format!("Did not copy the {object}: the clone changed it later."),
         BelongingOutcome::Refused => format!(
-            "Did not copy the {object}: it is another user's, who must exist at the clone. An officer can \
+            "Did not copy the {object}: it belongs to another user, who must exist at the clone. An officer can \
              replicate it by its id, {}.",
             belonging.id
         ),

@@ -62,7 +62,7 @@ impl Rotate {
                     "{} has no pending version; nothing was changed.",
                     self.key
                 ))
-                .next(format!("`strongroom key rotate {}` makes one.", argument(&self.key))));
+                .next(format!("`strongroom key rotate {}` creates one.", argument(&self.key))));
             }
             Some(_) if self.finish => Session::finish_rotation,
             Some(next) if read(session, found, CKA_CLASS)? == Value::Ulong(CKO_SECRET_KEY) => {
@@ -120,21 +120,21 @@ impl Rotate {
     fn asked(&self) -> Result<bool, Failure> {
         let key = &self.key;
         let answer = ask::answer(format_args!(
-            "Does a certificate in a file belong to {key}, or does somebody else know its public key?\n\
-             Then {key} goes on signing until you say that its successor is known, too. [yes/no] "
+            "Does {key} have a certificate outside the token, or does anyone else rely on its public key?\nIf so, \
+             {key} keeps signing until you confirm that the new public key has been distributed. [yes/no] "
         ));
         match &*answer {
             "yes" | "y" => Ok(true),
             "no" | "n" => Ok(false),
-            _ => Err(Failure::new("Nothing was changed: that was neither yes nor no.")),
+            _ => Err(Failure::new("Nothing was changed: the answer must be yes or no.")),
         }
     }
 
     fn failure(&self, error: Error) -> Failure {
         match error {
             Error::KeySizeRange => {
-                Failure::new("Nothing was changed: keys of this size are used, but not made any more.")
-                    .next("make a longer key with another label, and let your programs move to it.")
+                Failure::new("Nothing was changed: keys of this size can still be used, but no longer generated.")
+                    .next("generate a longer key with another label, and migrate your programs to it.")
             }
             other => refused(other, &self.key),
         }
@@ -191,8 +191,8 @@ fn rotation_answer(session: &Session, before: Handle, rotated: &Rotated, was_act
     let pending = format!("Version {version}, {label}, is pending: programs still use {old}.");
     let sentence = match waits {
         true if is_pair && session.is_certified(rotated.key)? => format!(
-            "{pending}\nThe token has a certificate for it, which another user brought, or which was not valid then: \
-             `strongroom certificate list`. If that is the right one, {finish} activates both."
+            "{pending}\nThe token has a certificate for it, which another user imported, or which was not valid \
+             at import: `strongroom certificate list`. If that is the right one, {finish} activates both."
         ),
         true if is_pair => {
             format!("{pending}\nTo activate it, import a certificate for it, or run {finish}.")
@@ -231,12 +231,12 @@ fn rotation_answer(session: &Session, before: Handle, rotated: &Rotated, was_act
         (read(session, before, CKA_END_DATE)?, read(session, rotated.key, CKA_END_DATE)?)
         && last < day(0)
     {
-        answer = answer.and("The last day of the old version is over; the new one has none.");
+        answer = answer.and("The old version has expired; the new one has no end date.");
     }
     if is(session, before, CKA_TRUSTED).unwrap_or(false) {
         answer = answer.and(format!(
-            "It is not trusted yet: keys that only leave under a trusted one wait for an officer's `strongroom key \
-             set-attribute {id} --name trusted --value true`."
+            "It is not trusted yet: it cannot wrap keys that require a trusted wrapping key until an officer runs \
+             `strongroom key set-attribute {id} --name trusted --value true`."
         ));
     }
     Ok(answer)

@@ -89,7 +89,8 @@ impl Run for Command {
         let last = attributes::shown(&Value::Date(Some(last)));
         Ok(Answer::done(
             format!(
-                "{label} is made; its last day is {last} (UTC).\nNext: `strongroom key transport export {}`, and the other side wraps the key with it.",
+                "Created {label}; it is valid through {last} (UTC).\nNext: run `strongroom key transport export \
+                 {}`, and have the sender wrap the key with it.",
                 argument(label)
             ),
             json!({ "label": label, "id": id, "end_date": last }),
@@ -103,11 +104,11 @@ impl WrapFor {
         let path = self.transport.display();
         let found = read::keys(&self.transport, &mut self.password.reader())?;
         let [Item { kind: Kind::Public(info), .. }] = &found[..] else {
-            return Err(Failure::new(format!("{path}: this is not one public key."))
-                .next("`strongroom key transport export` gives the right file."));
+            return Err(Failure::new(format!("{path}: expected exactly one public key."))
+                .next("`strongroom key transport export` writes the right file."));
         };
         let Some(PublicKey::Rsa(rsa)) = pkcs8::decode_public(info) else {
-            return Err(Failure::new(format!("{path}: a transport key is an RSA key.")));
+            return Err(Failure::new(format!("{path}: a transport key must be an RSA key.")));
         };
         let object = Object::new(vec![
             (CKA_CLASS, Value::Ulong(CKO_PUBLIC_KEY)),
@@ -134,7 +135,7 @@ impl WrapFor {
         });
         match (private.next(), private.next()) {
             (Some(key), None) => Ok(pkcs8::encode(&key)?),
-            _ => Err(Failure::new(format!("{}: this is not one private key.", self.key.display()))
+            _ => Err(Failure::new(format!("{}: expected exactly one private key.", self.key.display()))
                 .next("a secret key needs --secret.")),
         }
     }

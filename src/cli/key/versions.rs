@@ -68,7 +68,7 @@ impl Meant {
         match (&self.labels[1..], &self.left[..]) {
             ([], []) => answer,
             ([], left) => answer.and(format!("Its other versions stay as they are: {}.", left.join(", "))),
-            (others, _) => answer.and(format!("The same holds for {}.", others.join(", "))),
+            (others, _) => answer.and(format!("The same applies to {}.", others.join(", "))),
         }
     }
 }

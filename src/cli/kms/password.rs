@@ -40,7 +40,7 @@ impl PasswordSource for Password {
             Password::Credential(path) => {
                 let name = path.file_name().unwrap_or_default().to_string_lossy();
                 format!(
-                    "Make the systemd credential {name} anew (`systemd-creds encrypt`), and restart this service"
+                    "Recreate the systemd credential {name} (`systemd-creds encrypt`), and restart this service"
                 )
             }
         }

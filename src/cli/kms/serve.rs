@@ -164,7 +164,7 @@ fn runtime() -> std::io::Result<Runtime> {
 
 fn serve(proxy: Arc<Proxy>, address: SocketAddr) -> Outcome {
     let failed = |error: std::io::Error| {
-        let failure = Failure::new(format!("KMS cannot be answered at {address}: {error}.")).next(
+        let failure = Failure::new(format!("Cannot listen for KMS requests at {address}: {error}.")).next(
             "name another address with --address; ports below 1024 need CAP_NET_BIND_SERVICE, which the unit file has.",
         );
         Failure::from(bind_failure(failure.into(), &error))

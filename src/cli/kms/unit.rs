@@ -23,7 +23,7 @@ pub fn text(context: &mut Context, config: &KmsConfig, command: &UnitCommand) ->
     for user in config.users.iter().filter(|user| user.password_file.is_none()) {
         let name = credential(&user.name);
         SealConfig::credential(&name).map_err(|why| {
-            Failure::new(format!("systemd cannot hand over the password of {}: {why}.", user.name))
+            Failure::new(format!("systemd cannot pass the password of {} to the service: {why}.", user.name))
                 .next("name a password_file in [[kms.user]].")
         })?;
         let word = shlex::try_quote(&name).unwrap_or_default();

@@ -122,7 +122,7 @@ pub fn end(token: &str) -> bool {
 pub fn hold(token: &str, login: &Held, time: Duration) -> Result<(), Failure> {
     let instead = "set STRONGROOM_PASSWORD, or use `strongroom interactive`.";
     if Session::own().is_none() {
-        let why = "The login cannot be held for this terminal: its first process has ended, or is outside of this container.";
+        let why = "The login cannot be kept for this terminal: its session leader has exited, or is outside this container.";
         return Err(Failure::new(why).next(instead));
     }
     end(token);
@@ -148,11 +148,11 @@ pub fn hold(token: &str, login: &Held, time: Duration) -> Result<(), Failure> {
     started().map_err(|error: io::Error| {
         let why = match error.kind() {
             io::ErrorKind::UnexpectedEof => {
-                "its socket cannot be made; another process may have taken the name".into()
+                "its socket cannot be created; another process may have taken the name".into()
             }
             _ => error.to_string(),
         };
-        Failure::new(format!("The login cannot be held for this terminal: {why}.")).next(instead)
+        Failure::new(format!("The login cannot be kept for this terminal: {why}.")).next(instead)
     })
 }
 

@@ -25,11 +25,11 @@ fn named(token: &Token, wanted: &str) -> Result<(Id, String), Failure> {
             let removed = token.removed_last()?.filter(is_wanted);
             removed.ok_or_else(|| {
                 Failure::new(format!("No member is called {wanted}."))
-                    .next("`strongroom cluster list` shows who is.")
+                    .next("`strongroom cluster list` shows the members.")
             })
         }
         Err(_) => Err(Failure::new(format!("Several members are called {wanted}."))
-            .next("name the one that is meant by its id; `strongroom cluster list` shows it.")),
+            .next("select one by its id; `strongroom cluster list` shows the ids.")),
     }
 }
 
@@ -57,14 +57,14 @@ pub fn remove(context: &mut Context, name: &str) -> Outcome {
     let own = token.member_id()?.ok_or_else(|| no_member(Error::ActionProhibited))?;
     let (member, name) = named(token, name)?;
     if member == own {
-        return Err(Failure::new("This is the host that would leave; nothing was changed.")
+        return Err(Failure::new("A host cannot remove itself; nothing was changed.")
             .next("let an officer on another member remove it."));
     }
     let left_behind = left_behind(token, &engine, member);
     let begun_now = epochs::rotate(token, &engine, officer.access(), Some(member));
     let what = format!(
-        "{name} may be out already, and the new epoch did not begin: the same command again, or `strongroom cluster \
-         rotate`, begins it."
+        "{name} may already be removed, but the new epoch did not begin: repeat this command, or run `strongroom \
+         cluster rotate`, to begin it."
     );
     let epoch = begun(begun_now, &what)?;
     // As a member, the host could let others in, and add a recovery key of its own to the scheduled backups.
@@ -72,20 +72,20 @@ pub fn remove(context: &mut Context, name: &str) -> Outcome {
     let recipients = token.schedule()?.map_or_else(Vec::new, |schedule| schedule.recipients);
     let backups = match &recipients[..] {
         [] => String::new(),
-        keys => format!("\nScheduled backups are for: {}.", keys.join(", ")),
+        keys => format!("\nScheduled backups are encrypted for: {}.", keys.join(", ")),
     };
     let lost = left_behind.as_ref().map_or_else(String::new, |(last_seen, unsent)| {
-        let unsent = if *unsent > 0 { format!(", nor {unsent} records from before") } else { String::new() };
+        let unsent = if *unsent > 0 { format!(", nor {unsent} earlier records") } else { String::new() };
         format!(
-            "\nNobody else has what was changed on {name} after {last_seen}{unsent}. To save that, make a backup there, and \
-             merge it here: `strongroom backup restore FILE --merge`."
+            "\nNo other member has the changes made on {name} after {last_seen}{unsent}. To keep them, create a \
+             backup there, and merge it here: `strongroom backup restore FILE --merge`."
         )
     });
     let sentence = format!(
-        "{name} is no member any more; epoch {epoch} begins, and nothing written from now on opens with what that host \
-         has.{lost}\nNext: take away its certificate and its user of etcd. The agents seal everything anew; `strongroom \
-         cluster status` shows how far they are.\nIf somebody had taken the host over, check that you know all who get the \
-         new secrets. Members: {}.{backups}",
+        "{name} is no longer a member; epoch {epoch} begins, and that host's keys cannot decrypt anything written \
+         from now on.{lost}\nNext: revoke its etcd certificate and delete its etcd user. The agents re-encrypt \
+         everything; `strongroom cluster status` shows their progress.\nIf the host was compromised, check that \
+         you recognise every recipient of the new secrets. Members: {}.{backups}",
         members.join(", ")
     );
     let data = json!({
@@ -103,7 +103,8 @@ pub fn rotate(context: &mut Context) -> Outcome {
     let epoch =
         begun(epochs::rotate(token, &engine, officer.access(), None), "The new epoch did not begin.")?;
     let sentence = format!(
-        "Epoch {epoch} begins. The agents seal everything anew; `strongroom cluster status` shows how far they are."
+        "Epoch {epoch} begins. The agents re-encrypt everything; `strongroom cluster status` shows their \
+         progress."
     );
     Ok(Answer::done(sentence, json!({ "epoch": epoch })))
 }

@@ -99,7 +99,7 @@ impl Run for Verify {
         let (other, unknown) = (named(Some(false)), named(None));
         let sentence = format!(
             "{records} records compared with etcd at revision {revision}: {} differ. Members with the same \
-             digest: {}; with another: {}; behind or not heard of: {}.",
+             digest: {}; with another: {}; behind or not seen: {}.",
             findings.len(),
             list(&named(Some(true))),
             list(&other),
@@ -113,17 +113,17 @@ impl Run for Verify {
         }
         let next = match findings.iter().all(|one| one.difference == "refused") && !findings.is_empty() {
             true => {
-                "find out who writes to etcd besides the members; a member that has the record writes over \
-                 what was altered."
+                "find out who writes to etcd besides the members; a member that has the record overwrites the \
+                 altered copy."
             }
             false => {
-                "`strongroom cluster status` says whether this host is in step; `strongroom cluster resync` reads \
-                 everything again and sends what etcd lacks. If this host is the one that is right, do the same on \
-                 the others."
+                "`strongroom cluster status` shows whether this host is in step; `strongroom cluster resync` \
+                 reads everything again and sends what etcd lacks. If this host has the correct data, do the same \
+                 on the others."
             }
         };
         let shown = Answer::rows_for_people("findings", Vec::<()>::new(), findings).for_people();
-        let failure = Failure::new("This host, etcd and the members do not hold the same.").because(sentence);
+        let failure = Failure::new("This host, etcd and the members do not hold the same data.").because(sentence);
         Err(failure.next(next).showing(Answer::bytes(shown, data)))
     }
 }
@@ -144,7 +144,7 @@ impl Run for Resync {
             Unread::Stop(stop) => stopped("Not everything was read.", stop),
             Unread::Later(why) => Failure::new("The agent will read everything again when etcd is back.")
                 .because(why)
-                .next("nothing; `strongroom cluster status` says when it is."),
+                .next("nothing; `strongroom cluster status` shows when etcd is reachable again."),
         })?;
         let by = if done.by_agent { "whoever keeps this host in step" } else { "this command" };
         let mut sentence = format!("Everything was read again, by {by}.");
@@ -157,7 +157,7 @@ impl Run for Resync {
         if done.pending > 0 {
             sentence += &format!(" etcd still lacks {} records.", done.pending);
             return Err(Failure::new(sentence)
-                .next("`strongroom cluster status` says why, as the last error of this host.")
+                .next("`strongroom cluster status` shows the reason as this host's last error.")
                 .showing(Answer::bytes(Vec::new(), data)));
         }
         Ok(Answer::done(sentence, data))

@@ -158,7 +158,7 @@ impl Report {
         let here = self.rows.iter().find(|row| row.here).map(|row| row.policy.as_str()).unwrap_or_default();
         let policies = self.rows.iter().filter(|row| !row.same_policy);
         let policies =
-            policies.map(|row| format!("{}: other rules ({}) than here ({here})", row.name, row.policy));
+            policies.map(|row| format!("{}: its rules ({}) differ from this host's ({here})", row.name, row.policy));
         for line in self.below.into_iter().chain(errors).chain(policies) {
             text += &format!("{}\n", printable(&line));
         }
@@ -248,8 +248,8 @@ fn state(overview: &Overview, row: &Row) -> String {
 }
 
 fn older_copy(overview: &Overview) -> Option<String> {
-    let what = "this host's file is an older copy: its audit log lacks what this host told the others of; its agent \
-                reads on from there";
+    let what = "this host's file is an older copy: its audit log lacks entries that this host reported to the others; its \
+     agent catches up from that point";
     overview.is_older_copy.then(|| what.to_owned())
 }
 
@@ -267,7 +267,7 @@ fn odd_one_out(overview: &Overview) -> Option<String> {
     let with_this_host = 1 + rest.iter().filter(|row| row.standing == Some(Standing::InStep)).count();
     let names: Vec<&str> = differ.iter().map(|row| row.member.name.as_str()).collect();
     (agree && differ.len() > with_this_host).then(|| {
-        format!("this host's digest differs from that of {}, which hold the same", names.join(" and "))
+        format!("this host's digest differs from that of {}, which agree with each other", names.join(" and "))
     })
 }
 
@@ -322,11 +322,11 @@ fn problems(overview: &Overview, now: u64) -> Vec<(Level, String)> {
                 found.push((Level::Warning, format!("{name} is behind")));
             }
             Some(Standing::Silent) => found.push((Level::Warning, format!("{name} is silent"))),
-            Some(Standing::Unheard) => found.push((Level::Warning, format!("{name} was never heard of"))),
+            Some(Standing::Unheard) => found.push((Level::Warning, format!("{name} has never been seen"))),
             _ => {}
         }
         if !has_same_policy(overview, row) {
-            found.push((Level::Warning, format!("{name} has other rules than this host")));
+            found.push((Level::Warning, format!("{name} has different rules from this host")));
         }
     }
     found
@@ -383,9 +383,9 @@ fn head(overview: &Overview, kept_by: Option<String>) -> String {
         (None, _) => "nobody".into(),
     };
     let etcd = match (&overview.engine, &overview.unreachable) {
-        (Some((revision, endpoint)), _) => format!("revision {revision}, asked at {endpoint}"),
+        (Some((revision, endpoint)), _) => format!("revision {revision}, read from {endpoint}"),
         (None, why) => {
-            format!("what the others said last is not known: {}", why.as_deref().unwrap_or_default())
+            format!("the latest status of the other members is unknown: {}", why.as_deref().unwrap_or_default())
         }
     };
     format!("This host is kept in step by: {who}\netcd: {etcd}\n\n")

@@ -33,7 +33,7 @@ pub struct Enroll {
 fn valid(text: &str) -> Result<Duration, String> {
     const LONGEST: Duration = Duration::from_secs(100 * 366 * 24 * 60 * 60);
     let time = humantime::parse_duration(text).map_err(|error| error.to_string())?;
-    if time <= LONGEST { Ok(time) } else { Err("a hundred years are the most".into()) }
+    if time <= LONGEST { Ok(time) } else { Err("the maximum is 100 years".into()) }
 }
 
 impl Enroll {
@@ -68,8 +68,8 @@ impl Enroll {
         let line = invitation.to_string();
         let quoted = if line.contains('[') { format!("'{line}'") } else { line.clone() };
         let sentence = format!(
-            "Run this on {name} within an hour, while this host's service runs. It works once, for whoever has it:\n\
-             strongroom enroll {quoted}"
+            "Run this on {name} within an hour, while this host's service is running. It works once, for anyone \
+             who has it:\nstrongroom enroll {quoted}"
         );
         Ok(Answer::done(sentence, json!({ "client": name, "line": line })))
     }
@@ -139,6 +139,6 @@ pub fn revoke(context: &mut Context, name: &str) -> Outcome {
         other => other.into(),
     })?;
     let sentence =
-        format!("{name} is no client any more. Each host ends its connections as soon as it hears of this.");
+        format!("Revoked client {name}. Each host closes its connections as soon as the revocation reaches it.");
     Ok(Answer::done(sentence, json!({ "client": name })))
 }

@@ -35,13 +35,14 @@ impl HostKey {
         clients.sort();
         let introduction = match self.renew {
             true => format!(
-                "This host has a new key, {fingerprint}. Earlier tickets and open invitations have ended.\n\
-                 A client trusts the old key, and so any copy of the token, until it has run the line below. Run it on each \
-                 client ({}), and restart the programs there:",
+                "This host has a new key, {fingerprint}. Earlier tickets and open invitations are no longer \
+                 valid.\nA client trusts the old key, and so any copy of the token, until it has run the line \
+                 below. Run it on each client ({}), and restart the programs there:",
                 if clients.is_empty() { "there is none".into() } else { clients.join(", ") }
             ),
             false => format!(
-                "This host's key is {fingerprint}. This line is no secret. It makes a client trust exactly the present hosts:"
+                "This host's key is {fingerprint}. This line is not secret. It makes a client trust exactly the \
+                 current hosts:"
             ),
         };
         Ok(Answer::done(

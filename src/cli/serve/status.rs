@@ -48,12 +48,12 @@ impl Logout {
         let question = [&[LOG_OUT], self.name.as_bytes()].concat();
         let answer = asked(&socket, &question).map_err(|error| unanswered(&socket, error))?;
         let count: u64 = answer.parse().map_err(|_| match &*answer {
-            "" => Failure::new("This service ends no logins.")
-                .next("as root or the service's account, restart it after an update."),
+            "" => Failure::new("This service did not accept the logout request.")
+                .next("run this as root or the service's account; if the service was updated, restart it."),
             code => Failure::new(format!(
-                "The logins ended here, but programs on other machines get them back ({code})."
+                "The logins ended on this host, but remote clients can still resume them ({code})."
             ))
-            .next("`strongroom doctor` says why the token cannot be written."),
+            .next("`strongroom doctor` shows why the token cannot be written."),
         })?;
         // Wait, so that once this command has ended, C_GetSessionInfo in an idle program no longer returns cached
         // state.
@@ -62,7 +62,7 @@ impl Logout {
         let next = "Restart or reload those that do not log in again by themselves, such as web servers.";
         let sentence = match count {
             0 if is_unknown(context, name) => format!("There is no user {name}, so nobody was logged out."),
-            0 => format!("{name} is logged out of all programs. None of them was at this service."),
+            0 => format!("{name} is logged out of all programs. None of them was connected to this service."),
             1 => format!("The login of {name} ended in 1 program.\n{next}"),
             _ => format!("The logins of {name} ended in {count} programs.\n{next}"),
         };

@@ -23,7 +23,7 @@ impl Options {
             let port = address.port();
             return Err(Failure::usage(format!("{address} can be reached from other machines.")).next(
                 format!(
-                    "choose an address of loopback, such as 127.0.0.1:{port}, or add --metrics-from-network."
+                    "choose a loopback address, such as 127.0.0.1:{port}, or add --metrics-from-network."
                 ),
             ));
         }

@@ -146,7 +146,7 @@ impl UnitCommand {
         let option = format!("--{option}");
         let value = value.as_ref().to_str().ok_or_else(|| {
             Failure::new(format!("The value of {option} is not UTF-8, which a unit file cannot hold."))
-                .next("rename the file or folder, or reach it by a symbolic link.")
+                .next("rename the file or directory, or use a symbolic link to it.")
         })?;
         check_path(value).map_err(|failure| failure.about(&option))?;
         match value.starts_with('-') {

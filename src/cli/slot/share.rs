@@ -73,15 +73,16 @@ pub fn share(context: &mut Context, group: &str) -> Outcome {
     });
     if let Some(stranger) = stranger {
         return Err(Failure::new(format!(
-            "{} has other things in it, such as {}; nothing was changed.",
+            "{} contains other files, such as {}; nothing was changed.",
             folder.display(),
             stranger.to_string_lossy()
         ))
-        .next("give the token a folder of its own: the group will be able to write there."));
+        .next("give the token its own directory: the group will be able to write there."));
     }
     if let Some(closed) = closed_above(folder) {
-        return Err(Failure::new(format!("No other user can pass {}; nothing was changed.", closed.display()))
-            .next("put the token where they can, such as /var/lib/strongroom, and name it as `path` for all of them."));
+        return Err(Failure::new(format!("Other users cannot traverse {}; nothing was changed.", closed.display()))
+            .next("move the token to a directory that they can reach, such as /var/lib/strongroom, and set it as `path` \
+             for all of them."));
     }
     let given = (|| {
         // Begins with the step that only root can do, so that nothing has changed if it fails.
@@ -92,11 +93,11 @@ pub fn share(context: &mut Context, group: &str) -> Outcome {
     })();
     given.map_err(|e| {
         Failure::new(format!("{}: {e}.", folder.display()))
-            .next("run this as root: the seal key becomes root's.")
+            .next("run this as root: root will own the seal key.")
     })?;
     let sentence = format!(
-        "The Unix users of the group {group} share the token {}.\nNext: `usermod -aG {group} NAME` for each of them, who \
-         then logs in anew; and one configuration for all, /etc/strongroom/config.toml.",
+        "The Unix users of the group {group} share the token {}.\nNext: run `usermod -aG {group} NAME` for each \
+         of them, and have them log in again; use one configuration for all, /etc/strongroom/config.toml.",
         file.display()
     );
     Ok(Answer::done(sentence, json!({ "group": group, "file": file, "seal": seal })))

@@ -38,7 +38,7 @@ pub fn left_in_configuration(
     let (slot, name) = (context.slot_id(), former.map_or_else(String::new, |user| user.name));
     let places = places(context.config()?, slot, &name);
     let is_default = places.iter().any(|place| place.starts_with("default_"));
-    let until_then = if is_default { " Until then a PIN without a name logs in nobody." } else { "" };
+    let until_then = if is_default { " Until then, logins with a PIN that has no user name fail." } else { "" };
     let sentence = match places[..] {
         [] => String::new(),
         _ => format!(

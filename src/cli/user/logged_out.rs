@@ -36,12 +36,13 @@ pub fn confirm(name: &str, programs: &[String]) -> Result<(), Failure> {
         return Ok(());
     }
     let agrees = ask::agrees(format_args!(
-        "An officer gave {name} the present password, so the new one brings new keys. It logs {name} out of all running \
-         programs, which have to be restarted.\nThese use the token now: {}.\nChange the password? [yes/no] ",
+        "An officer set the current password of {name}, so changing it also replaces the user's account keys. It \
+         logs {name} out of all running programs, which have to be restarted.\nThese use the token now: \
+         {}.\nChange the password? [yes/no] ",
         programs.join(", ")
     ));
     match agrees {
         true => Ok(()),
-        false => Err(Failure::new(format!("{name} has no new password; nothing was changed."))),
+        false => Err(Failure::new(format!("The password of {name} is the same as before; nothing was changed."))),
     }
 }

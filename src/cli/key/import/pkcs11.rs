@@ -62,12 +62,12 @@ fn token(module: &Module, label: Option<&str>) -> Result<(CK_SLOT_ID, String), F
     match (tokens.pop(), tokens.is_empty()) {
         (Some(token), true) => Ok(token),
         (Some(_), false) => Err(Failure::new(format!("There are several tokens: {labels}."))
-            .next("say which with --from-token; labels that are the same must be changed there first.")),
+            .next("select one with --from-token; if labels are identical, rename the source tokens first.")),
         (None, _) if labels.is_empty() => {
-            Err(Failure::new("That library shows no token that is initialised.")
+            Err(Failure::new("That library reports no initialised token.")
                 .next("run this as a user who may read that token (SoftHSM2: `softhsm2-util --show-slots`)."))
         }
-        (None, _) => Err(Failure::new(format!("No token there has that label; there is: {labels}."))
+        (None, _) => Err(Failure::new(format!("That library has no token with that label; it has: {labels}."))
             .next("name it with --from-token.")),
     }
 }
@@ -76,11 +76,11 @@ fn log_in<'a>(module: &'a Module, (slot, label): &(CK_SLOT_ID, String)) -> Resul
     let pin = variable(VARIABLE).map_or_else(|| ask(&format!("PIN of the token {label}"), VARIABLE), Ok)?;
     module.log_in(*slot, &pin).map_err(|refusal| match refusal.code {
         CKR_PIN_INCORRECT | CKR_PIN_LEN_RANGE | CKR_PIN_INVALID => Failure::new(format!(
-            "The PIN of the token {label} is wrong; the attempt counts there."
+            "The PIN of the token {label} is wrong; that token counts this as a failed login."
         ))
         .next(format!("try again with that token's user PIN ({VARIABLE}): too many wrong ones may lock it.")),
         CKR_PIN_LOCKED => Failure::new(format!("The PIN of the token {label} is locked."))
-            .next("its security officer gives a new one, with that token's own tools."),
+            .next("ask its security officer to set a new PIN with that token's own tools."),
         _ => refusal.into(),
     })
 }
@@ -115,7 +115,7 @@ impl Original {
     fn stays(&self, session: &Session<'_>, why: &str) -> Refused {
         let value = |kind| session.attribute(self.handle, kind).ok().flatten();
         if value(CKA_LOCAL).is_none_or(|local| local[..] != [CK_FALSE]) {
-            return Refused::NotExtractable(Failure::new(why).next("make a new key here in its place."));
+            return Refused::NotExtractable(Failure::new(why).next("generate a new key in Strongroom to replace it."));
         }
         let source = match self.class {
             CKO_PRIVATE_KEY => "FILE",
@@ -163,13 +163,13 @@ impl Original {
         let under = Secret::random(32)?;
         let wrapped = session.wrap(self.handle, &under).map_err(|refusal| match refusal.code {
             CKR_KEY_NOT_WRAPPABLE | CKR_KEY_UNEXTRACTABLE => {
-                self.stays(session, "That token does not wrap it: no keys of its kind, or only under keys that are trusted there.")
+                self.stays(session, "That token refuses to wrap it: it cannot wrap this key type, or requires a trusted wrapping key.")
             }
             _ => refusal.into(),
         })?;
         let opened = aes::key_wrap::unwrap(&under, true, &wrapped);
         Ok(opened.map_err(|_| {
-            Failure::new("What that token wrapped is no AES key wrap with padding (RFC 5649).")
+            Failure::new("The wrapped key from that token is not in the format of AES key wrap with padding (RFC 5649).")
         })?)
     }
 
@@ -206,7 +206,7 @@ impl Pkcs11 {
         context.session()?;
         let module = Module::load(&self.module)?;
         if module.manufacturer()? == MANUFACTURER {
-            return Err(Failure::new("That is Strongroom's own library, and no other token's.")
+            return Err(Failure::new("That is Strongroom's own library, not another token's.")
                 .next("`strongroom key wrap` and `key import wrapped` take a key from one Strongroom token to another."));
         }
         let token = token(&module, self.from_token.as_deref())?;

@@ -360,7 +360,7 @@ impl<'a> Placer<'a> {
 
 fn there_already(label: &str) -> Failure {
     Failure::new(format!("It is there already, as {label}."))
-        .next("--skip-existing takes that for done; `strongroom key list` shows it.")
+        .next("--skip-existing treats that as success; `strongroom key list` shows it.")
 }
 
 /// Explains the token's refusal of a weak RSA key, which it reports as a reason that names the option.
@@ -372,7 +372,7 @@ fn creation_failure(error: Error) -> Refused {
         return error.into();
     }
     let next =
-        format!("make a new key; or set `{option} = true` in the token's [slot.allow], and import it again.");
+        format!("generate a new key; or set `{option} = true` in the token's [slot.allow], and import it again.");
     Failure::new("Its RSA key is weak; nothing was imported.").next(next).into()
 }
 

@@ -16,8 +16,8 @@ pub fn usable(session: &Session, name: &str) -> Result<Handle, Failure> {
     match values.first() {
         Some(Ok(Value::Date(Some(last)))) if *last < day(0) => {
             let last = attributes::shown(&Value::Date(Some(*last)));
-            Err(Failure::new(format!("{name} ended on {last}; nothing was imported.")).next(
-                "`strongroom key transport create` makes another one, with which the key is wrapped anew.",
+            Err(Failure::new(format!("{name} expired after {last}; nothing was imported.")).next(
+                "`strongroom key transport create` creates a new one; have the key wrapped again with it.",
             ))
         }
         _ => Ok(key),
@@ -34,7 +34,8 @@ pub fn must_be_one(session: &Session, key: Handle, name: &str) -> Result<(), Fai
     match has(0) && ends && !(2..kinds.len()).any(has) {
         true => Ok(()),
         false => Err(Failure::new(format!(
-            "{name} is no transport key: it does more than unwrap, or has no last day; nothing was imported."
+            "{name} is not a transport key: it allows more than unwrapping, or has no end date; nothing was \
+             imported."
         ))
         .next("leave out --delete-transport; `strongroom key delete` deletes other keys.")),
     }

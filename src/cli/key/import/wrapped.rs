@@ -52,8 +52,9 @@ pub struct Wrapped<'a> {
 fn refused(error: Error) -> Failure {
     match error {
         Error::WrappedKeyInvalid | Error::WrappedKeyLenRange => {
-            Failure::new("This key does not open it, or not to a key of that kind; nothing was imported.")
-                .because("another key wrapped it, with another hash, or it was changed or cut; or a private key in it is not PKCS#8")
+            Failure::new("This key cannot unwrap it, or the result is not a key of that type; nothing was imported.")
+                .because("it was wrapped with another key or hash, or was modified or truncated; or the private key in it \
+                 is not PKCS#8")
                 .next("check the transport key, --hash, --mgf and --key-type-class; `openssl pkcs8 -topk8 -nocrypt -outform DER` writes PKCS#8.")
         }
         other => other.into(),

@@ -23,7 +23,7 @@ impl From<Refusal> for Failure {
             Some(error) => error.name().to_owned(),
             None => format!("{:#x}", refusal.code),
         };
-        Failure::new(format!("The other token's library answers {name} to {}.", refusal.call))
+        Failure::new(format!("The other token's library returned {name} from {}.", refusal.call))
     }
 }
 
@@ -77,7 +77,7 @@ impl Module {
         let module = Module { functions, _library: library };
         call!(module, C_Initialize(null_mut())).map_err(|refusal| {
             Failure::from(refusal).next(
-                "see that it finds its configuration (SoftHSM2: SOFTHSM2_CONF), and that you may read it.",
+                "check that it finds its configuration (SoftHSM2: SOFTHSM2_CONF), and that you can read it.",
             )
         })?;
         Ok(module)

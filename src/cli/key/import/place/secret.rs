@@ -14,7 +14,7 @@ use strongroom_model::object::{Object, Value, check_value, text};
 impl Placer<'_> {
     pub(super) fn secret(&mut self, kind: u64, value: &Secret, name: Option<&String>) -> Result<(), Failure> {
         let material = import::from_bytes(CKO_SECRET_KEY, kind, value).map_err(|_| {
-            Failure::new(format!("No key of that type has {} bytes.", value.len()))
+            Failure::new(format!("{} bytes is not a valid length for that key type.", value.len()))
                 .next("an AES key has 16, 24 or 32; a file of hex digits needs --encoding hex.")
         })?;
         let label = self.label(name);
