@@ -46,17 +46,17 @@ impl Run for Agent {
         output::log_at_once();
         sync::run(token, &engine, &service, self.standby).map_err(|error| match error {
             Error::ActionProhibited if token.was_removed().unwrap_or(false) => {
-                Failure::new("This host was removed from its cluster: it serves on by itself.").next(
-                    "nothing, and take its agent out of service. To be a member again: `strongroom cluster join` into a \
-                     slot without a token.",
+                Failure::new("This host was removed from its cluster: it continues to serve as a standalone host.").next(
+                    "none required; disable its agent. To rejoin, run `strongroom cluster join` with a slot that \
+                     has no token.",
                 )
                 .code(STAYS_DOWN)
             }
-            Error::ActionProhibited => Failure::new("This token is no member of a cluster.")
-                .next("`strongroom cluster init` makes it the first one, `cluster join` one of several.")
+            Error::ActionProhibited => Failure::new("This token is not a member of a cluster.")
+                .next("create a cluster with `strongroom cluster init`, or join an existing one with `cluster join`.")
                 .code(STAYS_DOWN),
-            Error::CantLock => Failure::new("Another agent keeps this token in step already.")
-                .next("nothing; or stop that one first; or --standby, to take over when it ends."),
+            Error::CantLock => Failure::new("Another agent is already replicating this token.")
+                .next("none required; or stop that agent first; or use --standby to take over when it exits."),
             other => other.into(),
         })?;
         Ok(Answer::silence())
@@ -90,7 +90,7 @@ impl Service {
 impl sync::Agent for Service {
     fn changed(&self, connected: bool, why: &str) {
         match connected {
-            true => self.tell(CONNECTED, "in step with the cluster"),
+            true => self.tell(CONNECTED, "in sync with the cluster"),
             false => self.tell(CUT_OFF, &format!("cut off: {why}")),
         }
     }

@@ -170,7 +170,8 @@ fn moment(text: &str) -> Result<SystemTime, Failure> {
     };
     moment.ok_or_else(|| {
         Failure::usage(format!(
-            "{text} is no time: today, yesterday, 2026-11-28, 2026-11-28T02:00:00Z, or 12h for twelve hours ago."
+            "{text} is not a valid time; use today, yesterday, 2026-11-28, 2026-11-28T02:00:00Z, or 12h for \
+             twelve hours ago."
         ))
     })
 }
@@ -181,12 +182,12 @@ fn prune(context: &mut Context, before: &str, exported: &Path) -> Outcome {
     let officer = context.officer(false)?;
     let pruned = context.ready_token()?.audit_prune(officer.access(), &before, BufReader::new(file));
     let pruned = pruned.map_err(|error| match error {
-        Error::ActionProhibited => Failure::new("The audit log stays as it is.")
-            .next("`strongroom audit export --out FILE` writes what can be removed then."),
+        Error::ActionProhibited => Failure::new("The audit log was not pruned.")
+            .next("export the entries first with `strongroom audit export --out FILE`; they can then be removed."),
         other => other.into(),
     })?;
     let sentence =
-        format!("{} entries are removed; the audit log begins with entry {}.", pruned.removed, pruned.first);
+        format!("{} entries were removed; the audit log begins with entry {}.", pruned.removed, pruned.first);
     Ok(Answer::done(sentence, json!({ "removed": pruned.removed, "first": pruned.first })))
 }
 
@@ -240,7 +241,8 @@ fn list(context: &mut Context, wanted: &Wanted, last: Option<usize>) -> Outcome 
     if let Some(named) = &filter.user {
         for id in namesakes {
             notice(format!(
-                "Somebody else was called {} once: `strongroom audit list --about {id}` shows them.",
+                "Another user was previously named {}: `strongroom audit list --about {id}` shows that user's \
+                 entries.",
                 named.name
             ));
         }
@@ -317,7 +319,7 @@ fn check(path: &Path, key: [u8; 32]) -> Result<Findings, Failure> {
         // An export ends with a checkpoint. Anybody could have written entries that no signature covers.
         if found.signed + 1 < found.tip.sequence || found.checkpoints == 0 {
             found.faults.push(format!(
-                "entries {} to {} are signed by nothing: the end of the export is missing, or they were made up",
+                "entries {} to {} are not signed: the end of the export is missing, or they were forged",
                 found.first.max(found.signed + 1),
                 found.tip.sequence
             ));
@@ -337,8 +339,8 @@ fn verify(token: &Token, against: Option<&Path>) -> Result<Verified, Failure> {
         verified.faults.extend(faults);
         if verification.holds == Some(false) {
             verified.faults.push(format!(
-                "the earlier export ends with an entry {} that this log does not have: the log was cut, forked or put \
-                 back from an older copy",
+                "the earlier export ends with an entry {} that this log does not have: the log was truncated, \
+                 forked or restored from an older copy",
                 remembered.tip.sequence
             ));
         }
@@ -359,7 +361,7 @@ fn shown_verified(verified: Verified) -> Outcome {
     if verified.faults.is_empty() {
         return Ok(Answer::done(sentence, verified));
     }
-    let failure = Failure::new(format!("The audit log is not what was recorded: {sentence}."))
+    let failure = Failure::new(format!("The audit log failed verification: {sentence}."))
         .next("compare it with an earlier export or the system's log.");
     Err(verified.faults.iter().fold(failure, |failure, fault| failure.because(format!("FAULT  {fault}"))))
 }

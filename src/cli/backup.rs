@@ -107,8 +107,8 @@ pub fn described(token: &Token) -> Result<String, Error> {
     let folder = folder_of(token, None);
     // `status` must also work for users who cannot read the backup directory.
     let last = match token.newest_backup(&folder, SystemTime::now()) {
-        Ok(Newest { file: Some(file), .. }) => format!("the last of {}", file.header.made),
-        Ok(Newest { ahead: Some(_), .. }) => format!("those in {} are of the future", folder.display()),
+        Ok(Newest { file: Some(file), .. }) => format!("last backup {}", file.header.made),
+        Ok(Newest { ahead: Some(_), .. }) => format!("the backups in {} are dated in the future", folder.display()),
         Ok(_) => format!("none in {}", folder.display()),
         Err(_) => format!("{} cannot be read", folder.display()),
     };
@@ -117,12 +117,12 @@ pub fn described(token: &Token) -> Result<String, Error> {
 
 fn not_made(error: Error) -> Failure {
     let next = match error {
-        Error::DeviceMemory => "make room on the disk, or say another place with --folder.",
-        Error::DeviceError => "`strongroom verify` says what is wrong with the token; no backup was left.",
-        Error::UserNotLoggedIn => "say who acts with --user NAME; a schedule needs recovery keys.",
-        _ => "mend what is said above; no file was left.",
+        Error::DeviceMemory => "free some disk space, or choose another directory with --folder.",
+        Error::DeviceError => "`strongroom verify` shows what is wrong with the token; no backup file was left behind.",
+        Error::UserNotLoggedIn => "specify the user with --user NAME; a schedule needs recovery keys.",
+        _ => "fix the error above; no file was left behind.",
     };
-    Failure::new("No backup was made.").next(next)
+    Failure::new("No backup was created.").next(next)
 }
 
 fn create(context: &mut Context, recipients: &For, out: Option<&Path>, folder: Option<&Path>) -> Outcome {
@@ -147,13 +147,13 @@ fn create_scheduled(context: &mut Context) -> Outcome {
     let made = token.back_up_as_scheduled(NOBODY, SystemTime::now(), watch);
     progress.end();
     let made = made.map_err(|error| match error {
-        Error::ArgumentsBad => Failure::new("No backup was made.")
-            .next("`strongroom backup schedule --every 24h --recipient KEY`, by an officer."),
+        Error::ArgumentsBad => Failure::new("No backup was created.")
+            .next("have an officer run `strongroom backup schedule --every 24h --recipient KEY`."),
         other => not_made(other),
     })?;
     let gone = token.prune_as_scheduled(NOBODY, SystemTime::now()).map_err(|_| {
-        Failure::new(format!("{} was made; old backups were not removed.", made.path.display()))
-            .next("look at the folder's permissions, or `strongroom backup prune`.")
+        Failure::new(format!("{} was created; old backups were not removed.", made.path.display()))
+            .next("check the directory's permissions, or run `strongroom backup prune`.")
     })?;
     Ok(backup_answer(&made, &gone))
 }
@@ -167,8 +167,8 @@ fn removed(backups: &[PathBuf]) -> String {
 fn backup_answer(made: &Made, gone: &[PathBuf]) -> Answer {
     let recipients: Vec<_> = made.header.recipients.iter().map(|slot| slot.listed_name()).collect();
     let sentence = format!(
-        "{}\n{} records and {} audit entries, for: {}.\n{}Next: `strongroom backup verify` with the secret, and a copy \
-         on another machine.",
+        "{}\n{} records and {} audit entries, for: {}.\n{}Next: run `strongroom backup verify` with the secret, \
+         and copy the backup to another machine.",
         made.path.display(),
         made.records,
         made.header.sequence,
@@ -222,10 +222,10 @@ fn list(context: &mut Context, folder: Option<&Path>) -> Outcome {
     let (named, folder) = (folder.is_some(), folder_of(token, folder));
     if !folder.is_dir() {
         return match named || token.schedule().is_ok_and(|schedule| schedule.is_some()) {
-            true => Err(Failure::new(format!("There is no folder {}.", folder.display()))
-                .next("name the one with the backups: --folder FOLDER.")),
+            true => Err(Failure::new(format!("There is no directory {}.", folder.display()))
+                .next("specify the directory with the backups: --folder FOLDER.")),
             false => Ok(Answer::done(
-                format!("No backups yet: there is no folder {}.", folder.display()),
+                format!("No backups yet: there is no directory {}.", folder.display()),
                 json!({ "backups": [] }),
             )),
         };
@@ -243,28 +243,28 @@ fn list(context: &mut Context, folder: Option<&Path>) -> Outcome {
 pub fn unusable(file: &Path, error: Error, done: &str) -> Failure {
     if !file.exists() {
         return Failure::new(format!("There is no backup {}.", file.display()))
-            .next("`strongroom backup list` shows those of this token.");
+            .next("`strongroom backup list` shows the backups of this token.");
     }
     let next = match error {
         Error::PinIncorrect => {
-            let next = "give the passphrase of that day, or a recovery key that it was made for: `strongroom backup list` \
-                        shows for whom.";
+            let next = "use the passphrase that the backup was created with, or one of its recovery keys: `strongroom backup \
+             list` shows its recipients.";
             return Failure::new(format!(
-                "{}: the backup is whole, and this secret does not open it.",
+                "{}: the backup is intact, but this secret does not open it.",
                 file.display()
             ))
             .next(next);
         }
         Error::EncryptedDataInvalid | Error::DeviceError => {
-            "take another backup: `strongroom backup list` shows which are good."
+            "use another backup: `strongroom backup list` shows which are intact."
         }
         Error::ArgumentsBad => {
-            "`strongroom backup list --folder FOLDER` shows which files are backups, and of what."
+            "`strongroom backup list --folder FOLDER` shows which files are backups, and of which token."
         }
         Error::ActionProhibited => {
-            "look at what is said above; over what is newer --force does it all the same."
+            "see the reason above; if it is newer data, --force overwrites it."
         }
-        Error::DeviceMemory => "make room on the disk, and do it again.",
+        Error::DeviceMemory => "free some disk space, and try again.",
         other => other.remedy(),
     };
     Failure::new(format!("{}: {done}", file.display())).next(next)
@@ -274,7 +274,7 @@ fn verify(context: &mut Context, file: &Path, secret: &With) -> Outcome {
     let token = context.token()?;
     let file = &named(token, file);
     // Reject a file that is not a backup before prompting for a secret.
-    let failed = |error| unusable(file, error, "the backup is not good.");
+    let failed = |error| unusable(file, error, "the backup failed verification.");
     BackupFile::open(file).map_err(failed)?;
     let secret = secret.read()?;
     let mut progress = Progress::new("bytes");

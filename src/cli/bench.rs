@@ -173,7 +173,7 @@ fn stored(library: &Library, session: u64) -> std::result::Result<Row, Failure> 
 impl Run for Bench {
     fn run(&self, context: &mut Context) -> Outcome {
         let length = Duration::try_from_secs_f32(self.seconds)
-            .map_err(|_| Failure::usage("--seconds is a number of seconds."))?;
+            .map_err(|_| Failure::usage("--seconds must be a number of seconds."))?;
         let threads = self.threads.or(std::thread::available_parallelism().ok()).map_or(1, NonZeroUsize::get);
         let own = context.crypto_user()?.session;
         let (slot, library) = (context.slot_id(), context.library()?);

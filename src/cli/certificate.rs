@@ -154,8 +154,8 @@ impl Run for Command {
                 let items = read::keys(path, &mut passwords)?;
                 match items.iter().all(|item| matches!(item.kind, Kind::Certificate(_))) {
                     true => Ok(items),
-                    false => Err(read::damaged(path, "there are keys in it")
-                        .next("`strongroom key import pem` takes keys with their certificates.")),
+                    false => Err(read::damaged(path, "it contains keys")
+                        .next("`strongroom key import pem` imports keys with their certificates.")),
                 }
             });
         }
@@ -199,7 +199,7 @@ impl Run for Command {
                 }
                 session.destroy([found]).map_err(|error| match error {
                     Error::ActionProhibited => {
-                        Failure::new("Only who brought it or an officer may delete it.")
+                        Failure::new("Only the user who imported it or an officer may delete it.")
                     }
                     other => other.into(),
                 })?;

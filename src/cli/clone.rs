@@ -51,7 +51,7 @@ impl Run for Clone {
         let (slot, etcd) = (context.slot()?, engine(context)?);
         if context.token()?.path().exists() {
             return Err(Failure::new(format!("There is a token already at {}.", slot.path.display()))
-                .next("give the slot of the clone another `path`."));
+                .next("set a different `path` for the clone's slot."));
         }
         let name = name_or_host(self.name.clone());
         match &self.from_backup {
@@ -60,9 +60,9 @@ impl Run for Clone {
         }
         let info = context.ready_token()?.info()?;
         let sentence = format!(
-            "{name} is the first member of a clone of token {}, below `{}` in its own etcd.\nNext: `strongroom agent` \
-             on this host, as a service, then `strongroom cluster join` on others; and a copy of its seal key in a \
-             safe place.",
+            "{name} is the first member of a clone of token {}, under the prefix `{}` in its own etcd.\nNext: run \
+             `strongroom agent` as a service on this host, then `strongroom cluster join` on the others; and keep \
+             a copy of its seal key in a safe place.",
             info.serial, etcd.prefix
         );
         Ok(Answer::done(sentence, json!({ "name": name, "serial": info.serial })))
@@ -79,9 +79,9 @@ impl Clone {
     ) -> Result<(), Failure> {
         let failed = |error| match error {
             Error::ArgumentsBad => bad_name(error),
-            error => unusable(file, error, "no clone was made."),
+            error => unusable(file, error, "no clone was created."),
         };
-        let no_backup = |error| unusable(file, error, "no clone was made.");
+        let no_backup = |error| unusable(file, error, "no clone was created.");
         let audit_key = self.audit_key.as_deref().map(pem::read).transpose()?;
         let header = BackupFile::open(file).map_err(no_backup)?.header;
         // The header is not authenticated yet: reading the backup does that.
@@ -108,9 +108,10 @@ impl Clone {
         let joined = answered(&joining, &source, self.wait, " --as-clone")?;
         if joined.as_member() {
             return Err(Failure::new(
-                "The officer approved a member, and this host asks for a clone; nothing was made.",
+                "The officer approved a member, but this host requested a clone; nothing was created.",
             )
-            .next("have it approved with --as-clone; `cluster list` there shows a member that is none."));
+            .next("have it approved with --as-clone; `cluster list` on the source cluster now shows a member that does \
+             not exist."));
         }
         is_free(etcd, joined.token())?;
         // Download the records into a temporary token that belongs to the source cluster. The slot's file is created
@@ -123,7 +124,7 @@ impl Clone {
         let mut progress = Progress::new("records");
         let read = join::read_everything(&reading, &source, &mut |done, all| progress.at(done, all));
         progress.end();
-        read.map_err(|stop| stopped("The cluster could not be read; no clone was made.", stop))?;
+        read.map_err(|stop| stopped("The cluster could not be read; no clone was created.", stop))?;
         context.token()?.clone_of(&reading, name)?;
         reading.close();
         Ok(())

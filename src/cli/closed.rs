@@ -12,11 +12,11 @@ pub fn refused(token: &Path) -> Option<(String, String)> {
         return None;
     }
     let found = format!("This account may not read the token {}", token.display());
-    let mut next = "its owner lets a group in: `strongroom slot share GROUP`.".to_owned();
+    let mut next = "its owner can grant access to a group: `strongroom slot share GROUP`.".to_owned();
     let own = Config::usual_token();
     if own != token && own.exists() {
         next += &format!(
-            " Your own token is whole, in {}. To use it again: `mkdir -p ~/.config/strongroom; touch \
+            " Your own token is intact, in {}. To use it again: `mkdir -p ~/.config/strongroom; touch \
              ~/.config/strongroom/config.toml`.",
             own.display()
         );

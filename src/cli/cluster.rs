@@ -54,7 +54,7 @@ pub fn policy(name: Option<PolicyName>, threshold: Option<u32>) -> Result<Option
             let threshold = number.unwrap_or(*ResetPolicy::THRESHOLDS.start());
             Ok(Some(ResetPolicy::Quorum { threshold }))
         }
-        (_, Some(_)) => Err(Failure::usage("--reset-threshold is for --reset-policy quorum.")
+        (_, Some(_)) => Err(Failure::usage("--reset-threshold applies only to --reset-policy quorum.")
             .next("leave it out, or choose quorum.")),
         (Some(PolicyName::Keeps), None) => Ok(Some(ResetPolicy::Keeps)),
         (Some(PolicyName::Destroys), None) => Ok(Some(ResetPolicy::Destroys)),
@@ -64,13 +64,13 @@ pub fn policy(name: Option<PolicyName>, threshold: Option<u32>) -> Result<Option
 
 /// Validates a token label: `C_GetTokenInfo` allows 32 bytes.
 pub fn label(text: &str) -> Result<String, String> {
-    if text.len() <= 32 { Ok(text.to_owned()) } else { Err("a label has at most 32 bytes".into()) }
+    if text.len() <= 32 { Ok(text.to_owned()) } else { Err("a label must be at most 32 bytes long".into()) }
 }
 
 /// Warns if the label contains a colon, which NSS treats as a separator.
 pub fn tell_colon(label: &str) {
     if label.contains(':') {
-        let sentence = "Firefox and other programs with NSS find no certificate by its name in a token whose label has a colon.";
+        let sentence = "Firefox and other NSS programs cannot find certificates by name in a token whose label contains a colon.";
         notice(sentence.to_owned());
     }
 }
@@ -124,7 +124,8 @@ pub fn activate_without_user(
     let officer = slot.default_officer;
     let first = match policy {
         ResetPolicy::Quorum { threshold } => format!(
-            "officers until there are {threshold}, better {}, so that one may be lost, then the first crypto user",
+            "add officers until there are {threshold} (preferably {}, in case one is lost), then the first crypto \
+             user",
             threshold + 1
         ),
         _ => "a second officer and the first crypto user".to_owned(),

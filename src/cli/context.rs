@@ -89,7 +89,7 @@ impl Context {
             };
             let mut config = config.map_err(|_| {
                 Failure::new("The configuration cannot be used.").next(
-                    "correct it, or name another with --config; `strongroom doctor` says which is read.",
+                    "correct it, or specify another with --config; `strongroom doctor` shows which file is read.",
                 )
             })?;
             self.durability = self.options.durability.clone().or(self.durability.take());
@@ -150,8 +150,8 @@ impl Context {
         }
         let session = match remote {
             Some(_) if self.options.durability.is_some() => {
-                return Err(Failure::usage("--durability is for a token of this configuration.")
-                    .next("leave it out: the service's configuration says when a change is done."));
+                return Err(Failure::usage("--durability applies only to a local token.")
+                    .next("leave it out: the service's configuration determines durability."));
             }
             Some(remote) => Session::connect(&remote).map_err(|why| unreached(&remote, &why))?,
             None => near.ok_or(Error::GeneralError)?,
@@ -234,17 +234,18 @@ pub fn unreached(slot: &RemoteSlot, why: &Unreached) -> Failure {
         Unreached::NoService(error) if slot.is_at_hosts() => {
             let next = match (Distrust::of(error), error.kind()) {
                 (Some(Distrust::UnknownHost), _) => {
-                    "if it is new in the cluster, `strongroom enroll --update`; if its key was renewed, run the line that \
-                     `serve host-key` prints on that host; else look at who has this address."
+                    "if it is new in the cluster, run `strongroom enroll --update`; if its key was renewed, run \
+                     the line that `serve host-key` prints on that host; otherwise check which machine has this \
+                     address."
                 }
                 (Some(Distrust::NoToken), _) => "correct `service` and `service_slot` in the configuration.",
-                (Some(_), _) => "enrol it anew: `strongroom serve enroll` on one of the hosts.",
-                (None, ErrorKind::InvalidInput) => "let this account read the file, or enrol this machine anew.",
-                (None, _) => "look at the way there, and whether `strongroom serve` runs with `listen` in [service].",
+                (Some(_), _) => "enrol it again: run `strongroom serve enroll` on one of the hosts.",
+                (None, ErrorKind::InvalidInput) => "let this account read the file, or enrol this machine again.",
+                (None, _) => "check the network connection, and that `strongroom serve` is running with `listen` in [service].",
             };
             Failure::new(format!("The token of slot {id} cannot be reached at {place}: {error}.")).next(next)
         }
-        Unreached::TurnedAway if slot.is_at_hosts() => Failure::new(format!("The service at {place} hung up."))
+        Unreached::TurnedAway if slot.is_at_hosts() => Failure::new(format!("The service at {place} closed the connection."))
             .next("its log says why: there may be too many connections."),
         Unreached::NoService(error) if error.kind() == ErrorKind::PermissionDenied => Failure::new(format!(
             "This account may not connect to the service {place}, which has the token of slot {id}."
@@ -253,15 +254,15 @@ pub fn unreached(slot: &RemoteSlot, why: &Unreached) -> Failure {
             "put the account into the socket's group (packages: strongroom-clients), and log in to the system again.",
         ),
         Unreached::NoService(error) if error.kind() == ErrorKind::Other => Failure::new(format!(
-            "The service {place}, which has the token of slot {id}, is not believed: {error}."
+            "The service {place}, which has the token of slot {id}, is not trusted: {error}."
         ))
-        .next("look at who may write to the socket's folder, or correct service_account."),
+        .next("check who may write to the socket's directory, or correct service_account."),
         Unreached::NoService(error) => Failure::new(format!(
             "There is no service at {place}, which has the token of slot {id}: {error}."
         ))
         .next("start it there: `systemctl enable --now strongroom-serve.socket`, or `strongroom serve`."),
-        Unreached::TurnedAway => Failure::new(format!("The service {place} turned this account away.")).next(
-            "its log says why: the account is in no [[service.client]], or there are too many connections.",
+        Unreached::TurnedAway => Failure::new(format!("The service {place} rejected this account.")).next(
+            "its log says why: the account is not in any [[service.client]], or there are too many connections.",
         ),
         Unreached::Older => Failure::new(format!("The service {place} is older than this command."))
             .next("restart it with the installed version, or run the command as the service's account."),

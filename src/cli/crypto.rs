@@ -189,7 +189,7 @@ impl Work {
             (Format::Der, _) => (signature::to_der(&raw), ""),
             (Format::Raw, true) => (
                 raw,
-                ": ECDSA's two numbers side by side, as PKCS#11 has them; for OpenSSL say --signature-format der",
+                ": raw ECDSA format (r and s concatenated), as in PKCS#11; for OpenSSL use --signature-format der",
             ),
             (Format::Raw, false) => (raw, ""),
         };
@@ -229,17 +229,17 @@ fn verify(context: &mut Context, work: &Work, given: &[u8], format: Option<Forma
     let signature = match format {
         Format::Raw => given,
         Format::Der => as_der.as_deref().ok_or_else(|| {
-            Failure::new("This is no ECDSA signature in DER of the key's curve.")
-                .next("leave --signature-format out for one as PKCS#11 has it.")
+            Failure::new("This is not a DER-encoded ECDSA signature for the key's curve.")
+                .next("leave --signature-format out for a signature in the raw PKCS#11 format.")
         })?,
     };
     match task.verify(context, task.key, signature)? {
         Err(Error::SignatureLenRange) if format == Format::Raw && as_der.is_some() => {
-            Err(Failure::new("This signature is in DER, and not as PKCS#11 has it.")
-                .next("say --signature-format der, or leave the option out."))
+            Err(Failure::new("This signature is in DER, not in the raw PKCS#11 format.")
+                .next("use --signature-format der, or leave the option out."))
         }
         Ok(()) => Ok(Answer::done(
-            "The signature is right.",
+            "The signature is valid.",
             json!({ "key": work.key.to_json(), "mechanism": mechanism.name, "valid": true }),
         )),
         Err(error @ Error::SignatureInvalid) if session.logged_in()?.is_none() => {
@@ -254,7 +254,7 @@ fn verify(context: &mut Context, work: &Work, given: &[u8], format: Option<Forma
                     reasons();
                     let (name, code) = (versions::name(&session, other)?, error.name());
                     return Err(Failure::new(format!(
-                        "The signature is of {name}, another version of this key. ({code})"
+                        "The signature was created by {name}, another version of this key. ({code})"
                     ))
                     .next(format!(
                         "`strongroom crypto verify {} FILE SIGNATURE` accepts it. Do not rely on it if that version was stolen.", argument(&name)

@@ -140,7 +140,7 @@ impl Run for Doctor {
         if wrong.is_empty() {
             return Ok(answer);
         }
-        let failure = Failure::new(format!("{} of {all} checks found something wrong.", wrong.len()));
+        let failure = Failure::new(format!("{} of {all} checks found a problem.", wrong.len()));
         let reasons = wrong.iter().map(|f| format!("{}: {}. {}", f.check, f.found, f.what_to_do));
         Err(reasons.fold(failure, Failure::because).showing(answer))
     }

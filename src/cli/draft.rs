@@ -54,8 +54,8 @@ pub fn unwritable(path: &Path, error: &io::Error) -> Failure {
     match error.kind() {
         ErrorKind::AlreadyExists => Failure::new(format!("{name} exists already, and was not overwritten."))
             .next("name another file with --out, or remove that one first."),
-        ErrorKind::NotFound => Failure::new(format!("{name} cannot be written: its folder does not exist."))
-            .next("create the folder, or name another file."),
+        ErrorKind::NotFound => Failure::new(format!("{name} cannot be written: its directory does not exist."))
+            .next("create the directory, or name another file."),
         _ => Failure::new(format!("{name}: {error}.")).next("name a file you can write."),
     }
 }

@@ -84,7 +84,7 @@ pub fn address(text: &str) -> Result<Address, &'static str> {
 /// Checks that a slot can have these hosts.
 pub fn check_host_list(hosts: &[Address]) -> Result<(), Failure> {
     if hosts.len() > MOST_HOSTS || (1..hosts.len()).any(|index| hosts[..index].contains(&hosts[index])) {
-        return Err(Failure::usage(format!("A client has at most {MOST_HOSTS} hosts, and each once."))
+        return Err(Failure::usage(format!("A client can have at most {MOST_HOSTS} hosts, with no duplicates."))
             .next("name them with --hosts."));
     }
     Ok(())
@@ -115,7 +115,7 @@ impl Enroll {
         for host in &line.invitation.hosts[..unconfirmed] {
             line.invitation.probe(host).map_err(|error| {
                 Failure::new(format!(
-                    "No host answers at {host}, so this address may have a typo, or it was cut: {error}."
+                    "No host responds at {host}, so this address may have a typo, or it was truncated: {error}."
                 ))
                 .next(NAME_THE_HOSTS)
             })?;
@@ -171,13 +171,13 @@ fn unconfirmed_hosts(line: &Line) -> Result<usize, Failure> {
     let count = line.invitation.hosts.len();
     match line.verdict {
         Verdict::OtherAddresses(printed) if count < printed => Err(Failure::usage(format!(
-            "This line has only {count} of the {printed} hosts that it was printed with: it was cut."
+            "This line has only {count} of the {printed} hosts that it was printed with: it was truncated."
         ))
         .next(NAME_THE_HOSTS)),
         Verdict::OtherAddresses(_) => {
             tell(
-                "strongroom: Warning: the addresses do not match the line's checksum. They were replaced, or have a typo, so \
-                 each must answer.\n",
+                "strongroom: Warning: the addresses do not match the line's checksum. They were replaced, or have \
+                 a typo, so each must be reachable.\n",
             );
             Ok(count)
         }
@@ -192,9 +192,9 @@ fn accept(line: &Line, slot: &RemoteSlot) -> Result<Identity, Failure> {
     let slot = RemoteSlot { service: line.invitation.hosts.clone(), ..slot.clone() };
     line.invitation.accept().map_err(|why| match why {
         Unreached::Refused(Error::PinIncorrect) => {
-            Failure::new(format!("This line was used already, or another one took its place.{or_typo}")).next(another)
+            Failure::new(format!("This line was used already, or was replaced by a newer one.{or_typo}")).next(another)
         }
-        Unreached::Refused(Error::PinExpired) => Failure::new("This line is too old.").next(another),
+        Unreached::Refused(Error::PinExpired) => Failure::new("This line has expired.").next(another),
         Unreached::NoService(ref error) if matches!(Distrust::of(error), Some(Distrust::UnknownHost)) => unreached(&slot, &why)
             .next(format!("include the address of the host that printed the line. If its key was renewed, {another}{or_typo}")),
         why => unreached(&slot, &why),
@@ -223,12 +223,12 @@ fn update(context: &mut Context) -> Outcome {
     let hosts: Vec<_> = named.copied().collect();
     if hosts.is_empty() || !is_current {
         let apart = Failure::new("The slot's hosts have no member of their cluster in common.");
-        return Err(failure.unwrap_or(apart.next("take a removed host out of `service` first.")));
+        return Err(failure.unwrap_or(apart.next("first delete any removed host from `service`.")));
     }
     let (count, added, removed) = replace_hosts(path, hosts)?;
     let sentence = format!(
-        "This client believes the cluster's present hosts: {count} in all, {added} new, {removed} no longer.\nNext: name them \
-         in `service` of slot {}, and restart the programs.",
+        "This client trusts the cluster's current hosts: {count} in all, {added} new, {removed} removed.\nNext: \
+         list them in `service` of slot {}, and restart the programs.",
         slot.id
     );
     Ok(Answer::done(sentence, json!({ "hosts": count, "added": added, "removed": removed })))
@@ -243,7 +243,7 @@ fn trust(context: &mut Context, hosts: Vec<PublicKey>, force: bool) -> Outcome {
             "No host at {} has one of these keys and knows this client. Nothing was changed.",
             slot.place()
         ))
-        .next("check the line and --slot. If the host is down, or another machine answers at its address, add --force."));
+        .next("check the line and --slot. If the host is down, or another machine responds at its address, add --force."));
     }
     let (count, added, removed) = replace_hosts(path, hosts)?;
     let sentence = format!(
@@ -268,7 +268,7 @@ fn is_answered_by(slot: &RemoteSlot, path: &Path, hosts: &[PublicKey]) -> Result
 fn enrolled_slot(context: &mut Context) -> Result<(RemoteSlot, PathBuf), Failure> {
     let slot = context.remote_slot()?.and_then(|slot| slot.identity.clone().map(|path| (slot, path)));
     slot.ok_or_else(|| {
-        Failure::new(format!("The token of slot {} is not on other hosts.", context.slot_id()))
+        Failure::new(format!("The token of slot {} is not on remote hosts.", context.slot_id()))
             .next("name the slot with --slot; `strongroom slot list` shows them.")
     })
 }

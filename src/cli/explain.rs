@@ -134,8 +134,8 @@ impl Run for Explain {
             (Some(error), _) => Ok(one(error)),
             (None, _) if !named.is_empty() => Ok(all(&named)),
             (None, Some(error)) => Ok(one(error)),
-            (None, None) => Err(Failure::new(format!("Strongroom never answers {code}."))
-                .next("`strongroom explain` shows all it answers; the code may be of another module.")),
+            (None, None) => Err(Failure::new(format!("Strongroom never returns {code}."))
+                .next("`strongroom explain` lists all codes that it returns; this code may come from another module.")),
         }
     }
 }

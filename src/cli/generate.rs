@@ -35,13 +35,13 @@ impl Run for Man {
         let Some(folder) = &self.out else {
             let mut page = Vec::new();
             let rendered = clap_mangen::Man::new(Arguments::command()).render(&mut page);
-            rendered.map_err(|e| Failure::new(format!("The page cannot be made: {e}.")))?;
+            rendered.map_err(|e| Failure::new(format!("The page cannot be generated: {e}.")))?;
             return Ok(Answer::text(String::from_utf8_lossy(&page)));
         };
         let made = std::fs::create_dir_all(folder)
             .and_then(|()| clap_mangen::generate_to(Arguments::command(), folder));
         made.map_err(|e| {
-            Failure::new(format!("{}: {e}.", folder.display())).next("name a folder you can write to.")
+            Failure::new(format!("{}: {e}.", folder.display())).next("specify a writable directory.")
         })?;
         let folder = folder.display().to_string();
         Ok(Answer::done(format!("The manual pages are in {folder}."), json!({ "folder": folder })))

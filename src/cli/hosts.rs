@@ -51,7 +51,8 @@ impl Answering {
     pub fn trouble(&self) -> Option<Failure> {
         self.hosts.is_cut_off.then(|| {
             Failure::new(
-                "It is cut off from its cluster's majority: keys work there, but it hears of no changes.",
+                "It is cut off (partitioned) from its cluster's majority: keys still work there, but it receives \
+                 no changes.",
             )
             .next("`strongroom cluster status` on that host says why.")
         })

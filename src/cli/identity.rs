@@ -120,7 +120,7 @@ fn role_of_environment() -> Result<Option<Role>, Failure> {
     let Some(value) = std::env::var_os("STRONGROOM_ROLE") else { return Ok(None) };
     let role = value.to_str().and_then(|value| <RoleName as clap::ValueEnum>::from_str(value, true).ok());
     role.map(|role| Some(role.into())).ok_or_else(|| {
-        Failure::usage(format!("STRONGROOM_ROLE is {value:?}, and no role.")).next("set it to CU or CO.")
+        Failure::usage(format!("STRONGROOM_ROLE is {value:?}, which is not a role.")).next("set it to CU or CO.")
     })
 }
 
@@ -178,11 +178,11 @@ pub fn ask_nobody() {
 
 pub fn ask(prompt: &str, instead: &str) -> Result<Secret, Failure> {
     if IS_SILENT.load(Ordering::Relaxed) {
-        return Err(Failure::new("Nobody is asked for a password now."));
+        return Err(Failure::new("Password prompts are disabled here."));
     }
     let typed = rpassword::prompt_password(format!("{prompt}: "));
     typed.map(|typed| Secret::from(typed.into_bytes())).map_err(|e| {
-        Failure::new(format!("There is no terminal to ask for: {prompt} ({e})."))
+        Failure::new(format!("There is no terminal for this prompt: {prompt} ({e})."))
             .next(format!("set {instead}."))
     })
 }
@@ -200,7 +200,7 @@ pub fn ask_new(prompt: &str, instead: &str, lengths: RangeInclusive<usize>) -> R
         } else if password.len() > *lengths.end() {
             format!("That is too long: it may have at most {} bytes", lengths.end())
         } else if ask(&format!("{prompt}, again"), instead)? != password {
-            "The two were not the same".to_owned()
+            "The two entries do not match".to_owned()
         } else {
             return Ok(password);
         };
@@ -361,7 +361,7 @@ impl Identity {
         }
         let present = || {
             let password = variable("STRONGROOM_PASSWORD").filter(|_| !own)?;
-            notice(format!("{name} gets the password that STRONGROOM_PASSWORD has here."));
+            notice(format!("{name} gets the password that is set in STRONGROOM_PASSWORD."));
             Some(password)
         };
         let of_variable = variable("STRONGROOM_NEW_PASSWORD").or_else(present);
@@ -382,8 +382,8 @@ struct Actor {
 /// Returns the default user for a role.
 fn usual(session: &Session, role: Role) -> Result<String, Failure> {
     session.usual_user(role)?.ok_or_else(|| {
-        Failure::new(format!("The service lets this account log in as nobody who is {}.", noun(role)))
-            .next("its [[service.client]] says as whom; say who acts with --user NAME.")
+        Failure::new(format!("The service does not let this account log in as {}.", noun(role)))
+            .next("its [[service.client]] lists the allowed users; specify one with --user NAME.")
     })
 }
 
@@ -421,17 +421,17 @@ fn actor(
         None => default(needed.or(said).unwrap_or(Role::User))?,
     };
     if name == APPLIANCE_NAME {
-        return Err(Failure::new("appliance is this host itself (AU): nobody logs in as it.")
-            .next("say who acts with --user NAME."));
+        return Err(Failure::new("appliance is this host's own account (AU): nobody can log in as it.")
+            .next("specify the user with --user NAME."));
     }
     let wrong_role = |name: &str, role, needed| {
         Failure::new(format!("{name} is {}, and this needs {}.", noun(role), noun(needed)))
-            .next("say who acts with --user NAME.")
+            .next("specify the user with --user NAME.")
     };
     let user = session.user(&*name)?.ok_or_else(|| match (misfit, needed) {
         (Some((pin_name, role)), Some(needed)) if role != needed => wrong_role(&pin_name, role, needed),
         _ => Failure::new(format!("There is no user {name}."))
-            .next("`strongroom user list` shows them; say who acts with --user NAME."),
+            .next("`strongroom user list` shows the users; specify one with --user NAME."),
     })?;
     if let Some(needed) = needed.or(identity.role.map(Role::from)).filter(|needed| *needed != user.role) {
         return Err(wrong_role(&name, user.role, needed));
@@ -450,7 +450,7 @@ pub fn log_in(context: &mut Context, needed: Option<Role>, new_password: bool) -
             true => Ok(LoggedIn { session, user, password: context.password.clone() }),
             false => {
                 Err(Failure::new(format!("You are logged in as {} ({}).", user.name, user.role.short()))
-                    .next("`logout`, then `login NAME` as the one who may do this."))
+                    .next("`logout`, then `login NAME` as a user who may do this."))
             }
         };
     }
@@ -473,8 +473,8 @@ pub fn log_in(context: &mut Context, needed: Option<Role>, new_password: bool) -
         Error::PinIncorrect if is_held => {
             // Discard the stale login, so that it causes only one failed attempt.
             context.end_terminal_login();
-            Failure::new(format!("{name} has another password since `strongroom login`. This terminal is logged out."))
-                .next("`strongroom login` with the new one.")
+            Failure::new(format!("The password of {name} has changed since `strongroom login`. This terminal is logged out."))
+                .next("run `strongroom login` with the new password.")
         }
         Error::PinIncorrect => {
             let is_named = identity.given_name().is_some();
@@ -482,7 +482,8 @@ pub fn log_in(context: &mut Context, needed: Option<Role>, new_password: bool) -
         }
         Error::PinLocked if role == Role::Officer => locked_officer(&session, &name),
         Error::PinLocked => Failure::new(format!("{name} is locked, by too many wrong passwords or by an officer."))
-            .next(format!("an officer ends the lock: `strongroom user unlock {name}`; or gives a new password: `strongroom user set-password {name}`.")),
+            .next(format!("an officer can unlock the user: `strongroom user unlock {name}`; or set a new password: `strongroom \
+             user set-password {name}`.")),
         other => other.into(),
     })?;
     let password = Some(password).filter(|_| !is_held);
@@ -500,9 +501,9 @@ fn locked_officer(session: &Session, name: &str) -> Failure {
          only this client or account."
     ))
     .next(format!(
-        "on the host, an officer ends either: `strongroom user unlock {name} --user OFFICER`. If wrong passwords have locked \
-         every officer, set max_failures = {limit} in the host's [[slot]], run that command with the right password, and \
-         restore the setting."
+        "on the host, an officer can clear either lockout: `strongroom user unlock {name} --user OFFICER`. If \
+         wrong passwords have locked every officer, set max_failures = {limit} in the host's [[slot]], run that \
+         command with the right password, and restore the setting."
     ))
 }
 
@@ -522,11 +523,13 @@ fn wrong_password(
     Ok(Failure::new(format!("The password of {name} is wrong; the attempt was counted."))
         .next(match (is_named, source) {
             (true, Some(source)) => format!(
-                "it is from {source}: unset that, and you are asked; after {most} different wrong ones the user is locked."
+                "it is from {source}: unset that to be prompted; after {most} different wrong passwords the user \
+                 is locked."
             ),
-            (true, None) => format!("try again; after {most} different wrong ones the user is locked."),
+            (true, None) => format!("try again; after {most} different wrong passwords the user is locked."),
             (false, _) => format!(
-                "if it is another user's, say who acts with --user NAME; after {most} different wrong ones {name} is locked."
+                "if it is another user's, specify that user with --user NAME; after {most} different wrong \
+                 passwords {name} is locked."
             ),
         }))
 }

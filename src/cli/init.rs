@@ -64,8 +64,8 @@ impl Init {
         );
         if !self.skip_existing {
             return Err(Failure::new(sentence).next(
-                "use it: `strongroom status` describes it. Scripts say --skip-existing. For a second token, add a [[slot]] to the \
-                 configuration.",
+                "use it: `strongroom status` describes it. In scripts, use --skip-existing. For a second token, \
+                 add a [[slot]] to the configuration.",
             ));
         }
         Ok(Some(Answer::done(

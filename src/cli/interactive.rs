@@ -109,7 +109,7 @@ fn prompt(context: &mut Context) -> String {
 impl Run for Interactive {
     fn run(&self, context: &mut Context) -> Outcome {
         if context.interactive {
-            return Err(Failure::usage("This is the interactive mode already."));
+            return Err(Failure::usage("You are already in interactive mode."));
         }
         context.interactive = true;
         let failed = |e: ReadlineError| Failure::new(format!("The terminal does not work: {e}."));

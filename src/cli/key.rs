@@ -210,7 +210,7 @@ impl Command {
                 let meant = sharing.only.of(&session, found)?;
                 session.unshare(found, &*names).map_err(|error| refused_to(&session, found, error, key))?;
                 Ok(meant.with_versions(key_answer(
-                    format!("{key} can be used no more by {}.", names.join(", ")),
+                    format!("{key} can no longer be used by {}.", names.join(", ")),
                     key,
                     &names,
                 )))

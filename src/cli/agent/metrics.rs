@@ -45,28 +45,28 @@ impl metrics::Source for Source {
 impl Source {
     fn gauges(&self, cluster: &mut Registry, numbers: &Numbers, here: &HostStatus) {
         let mut gauge = |name, help, value: i64| cluster.register(name, help, ConstGauge::new(value));
-        gauge("connected", "Whether etcd answers and everything it had is here", numbers.connected.into());
+        gauge("connected", "Whether etcd is reachable and this host has caught up with it", numbers.connected.into());
         gauge(
             "applied_revision",
-            "The revision of etcd up to which this host has everything",
+            "The etcd revision up to which this host has applied all changes",
             numbers.applied.max(here.revision),
         );
-        gauge("etcd_revision", "The revision of etcd when it last answered", numbers.engine);
-        gauge("etcd_warnings", "Reasons why etcd will be full", numbers.etcd_warnings as i64);
-        gauge("epoch", "The epoch under whose keys this host writes", here.epoch.into());
+        gauge("etcd_revision", "The etcd revision in its last response", numbers.engine);
+        gauge("etcd_warnings", "Number of warnings that etcd will run out of space", numbers.etcd_warnings as i64);
+        gauge("epoch", "The key epoch that this host uses for writes", here.epoch.into());
         gauge(
             "stale_records",
-            "Records that are still to be sealed under this epoch's keys",
+            "Records not yet re-encrypted under the current epoch's keys",
             here.stale as i64,
         );
         if let Some(lag) = numbers.lag() {
-            gauge("lag_revisions", "Revisions of records that this host does not have yet", lag);
+            gauge("lag_revisions", "Record revisions that this host has not applied yet", lag);
         }
-        gauge("outbox_records", "Records that etcd does not have yet", here.pending as i64);
+        gauge("outbox_records", "Records not yet sent to etcd", here.pending as i64);
         gauge("records", "Records in this host's file", here.records as i64);
         if numbers.contact > 0 {
             let contact = ConstGauge::new(numbers.contact as i64);
-            let help = "When etcd last answered";
+            let help = "Time of the last response from etcd";
             cluster.register_with_unit("last_contact_timestamp", help, Unit::Seconds, contact);
         }
     }
@@ -84,13 +84,13 @@ impl Source {
             differs.get_or_create(&labels).set((seen.standing == Standing::Differs).into());
             heard.get_or_create(&labels).set(seen.heard as i64);
         }
-        cluster.register("peer_in_step", "Whether another host has everything", in_step);
+        cluster.register("peer_in_step", "Whether another host is in sync", in_step);
         cluster.register(
             "peer_digest_differs",
-            "Whether another host says that it has everything, and holds something else",
+            "Whether another host reports being in sync but holds different data",
             differs,
         );
-        let help = "When something new was last heard of another host; 0: never";
+        let help = "Time of the last update from another host; 0: never";
         cluster.register_with_unit("peer_heard_timestamp", help, Unit::Seconds, heard);
         Ok(())
     }
@@ -98,10 +98,10 @@ impl Source {
 
 fn counters(cluster: &mut Registry, numbers: &Numbers) {
     let mut counter = |name, help, value| cluster.register(name, help, ConstCounter::new(value));
-    counter("refused_values", "Values in etcd that were not taken", numbers.refused);
-    counter("overruled_changes", "Changes made here that gave way to another host's", numbers.overruled);
-    counter("sent_records", "Records that etcd has from here", numbers.sent);
-    counter("taken_records", "Records of other hosts that are in the file since", numbers.taken);
-    counter("disconnections", "How often etcd was lost", numbers.cut_off);
-    counter("full_readings", "How often everything was read again", numbers.read_again);
+    counter("refused_values", "Values in etcd that were rejected", numbers.refused);
+    counter("overruled_changes", "Local changes discarded after a conflict with another host", numbers.overruled);
+    counter("sent_records", "Records sent to etcd by this host", numbers.sent);
+    counter("taken_records", "Records from other hosts applied to this host's file", numbers.taken);
+    counter("disconnections", "Number of times the connection to etcd was lost", numbers.cut_off);
+    counter("full_readings", "Number of full resynchronisations", numbers.read_again);
 }

@@ -20,11 +20,12 @@ pub fn lines(notices: &Notices) -> Vec<String> {
         unusable.iter().chain(working.iter().take(MOST_NAMED)).map(|key| describe(key)).collect();
     if working.len() > MOST_NAMED {
         let more = working.len() - MOST_NAMED;
-        lines.push(format!("{more} more keys have another active version: --json names all."));
+        lines.push(format!("{more} more keys have a different active version: --json lists them all."));
     }
     if !dropped.is_empty() {
         lines.push(format!(
-            "Dropped, because the backup does not have them: {}. Only a later backup can bring them back, and decrypt what keys among them encrypted.",
+            "Dropped, because the backup does not have them: {}. Only a later backup can restore them, or recover \
+             data encrypted with any of those keys.",
             list(dropped)
         ));
     }
@@ -41,7 +42,7 @@ pub fn lines(notices: &Notices) -> Vec<String> {
 fn list(ids: &[String]) -> String {
     match ids.split_at_checked(MOST_NAMED) {
         Some((named, rest @ [_, ..])) => {
-            format!("{} and {} more (--json names all)", named.join(", "), rest.len())
+            format!("{} and {} more (--json lists them all)", named.join(", "), rest.len())
         }
         _ => ids.join(", "),
     }

@@ -128,8 +128,8 @@ fn another_token(backup: &Path, token: &Path) -> Failure {
 /// The failure for a present token that cannot be opened, so that no officer can log in to restore over it.
 fn in_the_way(path: &Path) -> Failure {
     Failure::new(format!("The present token {} cannot be used; nothing was restored.", path.display())).next(format!(
-        "if it is lost, move its files away (`{0}`, `{0}-wal`, `{0}-shm`) and do this again: then nobody has to log in. \
-         `strongroom doctor` may find another way.",
+        "if it cannot be recovered, move its files away (`{0}`, `{0}-wal`, `{0}-shm`) and run this command again; \
+         no login is needed then. `strongroom doctor` may suggest an alternative.",
         path.display()
     ))
 }
@@ -137,16 +137,16 @@ fn in_the_way(path: &Path) -> Failure {
 fn restore_answer(restored: Restored, path: impl std::fmt::Display) -> Answer {
     let Restored { new, users, objects, left_out, notices, .. } = restored;
     let where_to = if new { format!("a new token, {path}") } else { format!("the token {path}") };
-    let mut sentence = format!("{users} users and {objects} objects are back in {where_to}.");
+    let mut sentence = format!("{users} users and {objects} objects were restored to {where_to}.");
     if left_out > 0 {
         sentence += &format!(
-            "\n{left_out} objects stayed away: others own them by now, or they have other data keys."
+            "\n{left_out} objects were skipped: they now have a different owner or different data keys."
         );
     }
     for line in notices::lines(&notices) {
         sentence += &format!("\n{line}");
     }
-    sentence += "\nNext: `strongroom verify`; the old passwords are good.";
+    sentence += "\nNext: `strongroom verify`; the passwords from the time of the backup are valid.";
     let data = json!({ "new": new, "users": users, "objects": objects, "left_out": left_out });
     notices::add_fields(Answer::done(sentence, data), &notices)
 }
@@ -161,9 +161,9 @@ fn returned(restored: &Restored, what: What<'_>, made: &str, path: &Path) -> Ans
     let day = made.get(..10).unwrap_or(made);
     let mut lines = vec![match what {
         What::User(name) => {
-            format!("{name} and {objects} objects are back in the token {}, as on {day}.", path.display())
+            format!("{name} and {objects} objects were restored to the token {}, as of {day}.", path.display())
         }
-        _ => format!("{objects} objects are back in the token {}, as on {day}.", path.display()),
+        _ => format!("{objects} objects were restored to the token {}, as of {day}.", path.display()),
     }];
     let is_told = |object: &&ReturnedObject| {
         object.trusted || object.suspended || object.in_place.is_some() || !object.shared_with.is_empty()
@@ -172,19 +172,19 @@ fn returned(restored: &Restored, what: What<'_>, made: &str, path: &Path) -> Ans
     let told: Vec<String> = told.map(described).collect();
     lines.extend(told.iter().take(MOST_NAMED).cloned());
     if told.len() > MOST_NAMED {
-        lines.push(format!("… and {} more: --json names all.", told.len() - MOST_NAMED));
+        lines.push(format!("… and {} more: --json lists them all.", told.len() - MOST_NAMED));
     }
     if *left_out > 0 {
         lines.push(format!(
-            "{left_out} objects stayed away: others own them by now, or they have other data keys."
+            "{left_out} objects were skipped: they now have a different owner or different data keys."
         ));
     }
     lines.extend(notices::lines(notices));
     if returned.needs_former_password {
         let owner = returned.objects.first().map_or("", |object| object.owner.as_str());
         lines.push(format!(
-            "{owner} has other keys by now, and opens them with the password of {day}: `strongroom user former-password \
-             --user {owner}`."
+            "{owner}'s account keys have changed since the backup; the restored objects must be unlocked with the \
+             password of {day}: `strongroom user former-password --user {owner}`."
         ));
     }
     if returned.without_reset {
@@ -192,17 +192,18 @@ fn returned(restored: &Restored, what: What<'_>, made: &str, path: &Path) -> Ans
     }
     if returned.kms_credentials {
         lines.push(format!(
-            "AWS KMS's credentials are those of {day}, also if they were ended since; later ones are gone. `strongroom kms \
-             rotate-credentials STORE` makes new ones for KMS, and the same with --end-old then ends the others."
+            "The AWS KMS credentials are those of {day}, even if they were revoked since; later ones are gone. \
+             `strongroom kms rotate-credentials STORE` creates new ones for KMS; running it again with --end-old \
+             then revokes the others."
         ));
     }
     if merged.pending {
         lines.push(
-            "The cluster did not confirm it yet: `strongroom cluster status` says when it did.".to_owned(),
+            "The cluster has not confirmed the restore yet: check with `strongroom cluster status`.".to_owned(),
         );
     }
     lines.push(match what {
-        What::User(name) => format!("Next: `strongroom verify`; the password of {name} is that of {day}."),
+        What::User(name) => format!("Next: `strongroom verify`; the password of {name} is the one that was valid on {day}."),
         _ => "Next: `strongroom verify`.".to_owned(),
     });
     let data = json!({
@@ -220,31 +221,32 @@ fn described(object: &ReturnedObject) -> String {
     };
     let trusted = if *trusted { "; an officer trusts it" } else { "" };
     let suspended = if *suspended { "; it is suspended" } else { "" };
-    let replaced = in_place.as_ref().map_or_else(String::new, |id| format!("; version {id} is in its place"));
+    let replaced = in_place.as_ref().map_or_else(String::new, |id| format!("; version {id} has replaced it"));
     format!("{id} is {owner}'s{shared}{trusted}{suspended}{replaced}.")
 }
 
 fn merged(restored: Restored) -> Answer {
     let Restored { users, objects, left_out, merged, .. } = restored;
     let Merged { same, updated, newer, destroyed, unknown, removed, pending } = merged;
-    let mut sentence = format!("{users} users and {objects} objects are back in the cluster.");
+    let mut sentence = format!("{users} users and {objects} objects were restored to the cluster.");
     let left = [
-        (updated, "records were older there, and are as the backup has them."),
-        (same, "are there as in the backup."),
-        (newer, "are newer there, and stay."),
-        (destroyed, "were destroyed there, and stay so; --only-key or --only-user brings one back."),
-        (unknown, "were written by no member of this cluster and stay out; --with-unknown takes them, too."),
-        (left_out, "stayed away: officers, users whose name another has, or what nobody here could open."),
-        (removed, "that the backup knows to be destroyed are gone here, too."),
+        (updated, "records were older in the cluster, and were updated from the backup."),
+        (same, "already match the backup."),
+        (newer, "are newer in the cluster, and were kept."),
+        (destroyed, "were destroyed in the cluster, and were not restored; --only-key or --only-user restores one."),
+        (unknown, "were not written by a member of this cluster, and were skipped; --with-unknown includes them."),
+        (left_out, "were skipped: officers, users whose name is taken, or objects that no user here could decrypt."),
+        (removed, "that the backup records as destroyed were also removed here."),
     ];
     for (count, what) in left.iter().filter(|(count, _)| *count > 0) {
         sentence += &format!("\n{count} {what}");
     }
     sentence += match pending {
         true => {
-            "\nNot all of it is confirmed by the cluster yet: `strongroom cluster status` says when nothing is pending."
+            "\nThe cluster has not confirmed all changes yet: `strongroom cluster status` shows when nothing is \
+             pending."
         }
-        false => "\nNext: `strongroom cluster status`; all members have the same digest soon.",
+        false => "\nNext: `strongroom cluster status`; all members should soon show the same digest.",
     };
     let data = json!({ "users": users, "objects": objects, "left_out": left_out, "merged": merged });
     Answer::done(sentence, data)

@@ -63,7 +63,7 @@ fn days() -> clap::builder::RangedI64ValueParser<u32> {
 }
 
 fn hours(text: &str) -> Result<u32, String> {
-    let wrong = || "how often is 1h to 31days, in whole hours".to_owned();
+    let wrong = || "the interval must be 1h to 31days, in whole hours".to_owned();
     let every = humantime::parse_duration(text).map_err(|_| wrong())?;
     let hours = u32::try_from(every.as_secs() / HOUR.as_secs()).map_err(|_| wrong())?;
     let whole = every == HOUR * hours;
@@ -79,7 +79,7 @@ impl Run for Scheduling {
                 context.ready_token()?.set_schedule(officer.access(), None)?;
                 Ok(Answer::done(
                     format!(
-                        "Nothing is scheduled any more. Stop the timer: `systemctl disable --now {UNIT}.timer`."
+                        "The backup schedule was removed. Stop the timer: `systemctl disable --now {UNIT}.timer`."
                     ),
                     json!({ "scheduled": false }),
                 ))
@@ -197,8 +197,8 @@ fn write_units(
     for (name, text) in units {
         let path = folder.join(name);
         fs::write(&path, text).map_err(|e| {
-            Failure::new(format!("{}: {e}; the schedule is set, its timer is not.", path.display()))
-                .next("name a folder you can write, or take the crontab line.")
+            Failure::new(format!("{}: {e}; the schedule is set, but its timer is not.", path.display()))
+                .next("specify a writable directory, or use the crontab line.")
         })?;
         let _ = writeln!(sentence, "{} is written.", path.display());
     }
@@ -220,7 +220,8 @@ impl Run for Prune {
         let names: Vec<_> = gone.iter().map(|path| path.display().to_string()).collect();
         let sentence = match gone.is_empty() {
             true => format!(
-                "Nothing is removed: {} has no backup of this token that is older than {} days, or only its last good one.",
+                "Nothing was removed: {} has no backup of this token that is older than {} days, or only its last \
+                 good one.",
                 folder.display(),
                 self.keep_days
             ),

@@ -42,9 +42,10 @@ impl For {
         if let Some(words) = passphrase {
             if words.len() < SHORTEST_PASSPHRASE {
                 return Err(Failure::new(format!(
-                    "A backup's passphrase has at least {SHORTEST_PASSPHRASE} bytes; no backup was made."
+                    "A backup passphrase must be at least {SHORTEST_PASSPHRASE} bytes long; no backup was \
+                     created."
                 ))
-                .next("choose a longer one: whoever has the file can try at leisure."));
+                .next("choose a longer one: anyone who has the file can guess passphrases offline."));
             }
             recipients.push(Recipient::Passphrase(words));
         }
@@ -60,7 +61,7 @@ fn instead(option: &str) -> String {
 pub fn recovery_keys(texts: &[String]) -> Result<Vec<RecoveryKey>, Failure> {
     let parsed = |text: &String| {
         text.parse().map_err(|_| {
-            Failure::usage(format!("{text} is no recovery public key, or mistyped."))
+            Failure::usage(format!("{text} is not a recovery public key, or is mistyped."))
                 .next("`strongroom backup recovery-key generate` prints one.")
         })
     };
@@ -82,11 +83,11 @@ impl With {
     pub fn read(&self) -> Result<Secrets, Failure> {
         match (&self.recovery_key, &self.passphrase_file) {
             (Some(path), _) => {
-                let next = "give the file that `strongroom backup recovery-key generate` made.";
+                let next = "use the file that `strongroom backup recovery-key generate` created.";
                 let text = read_small(path).map(|bytes| Secret::from(password_in(bytes)));
                 let text = text.map_err(|e| Failure::new(format!("{}: {e}.", path.display())).next(next))?;
                 Secrets::from_key_file(&text)
-                    .map_err(|_| Failure::new(format!("{} is no recovery key.", path.display())).next(next))
+                    .map_err(|_| Failure::new(format!("{} is not a recovery key.", path.display())).next(next))
             }
             (None, Some(path)) => Ok(Secrets::Passphrase(of_file(path)?)),
             (None, None) => match variable(VARIABLE) {
@@ -113,12 +114,12 @@ impl Run for RecoveryKeys {
         let (public, private) = new_recovery_key()?;
         let comment = format!("# Strongroom recovery key. It opens the backups made for\n# {public}\n");
         let text = Secret::from([comment.as_bytes(), &private[..], b"\n"].concat());
-        write_new(out, Contents::Secret, &text).map_err(|failure| failure.because("No key was made."))?;
+        write_new(out, Contents::Secret, &text).map_err(|failure| failure.because("No key was generated."))?;
         let data = json!({ "file": out, "public_key": public.to_string() });
         Ok(Answer::done(
             format!(
-                "{public}\nThe private key is in {}: keep it off this machine, in two places. Backups for the public \
-                 key above open with it alone.",
+                "{public}\nThe private key is in {}: keep it off this machine, in two places. It is all that is \
+                 needed to decrypt backups for the public key above.",
                 out.display()
             ),
             data,

@@ -54,7 +54,7 @@ pub fn read(path: &Path, wanted: &[Kind]) -> Result<(Kind, Vec<u8>), Failure> {
     let unexpected = |found: &str| {
         let nouns = wanted.iter().map(|kind| kind.noun()).collect::<Vec<_>>().join(" or ");
         let next = match wanted {
-            [Kind::Request] => "`strongroom certificate request` makes one.",
+            [Kind::Request] => "`strongroom certificate request` creates one.",
             _ => "name a file in PEM or DER.",
         };
         Failure::new(format!("{name} holds {found}, not a {nouns}.")).next(next)
@@ -65,7 +65,7 @@ pub fn read(path: &Path, wanted: &[Kind]) -> Result<(Kind, Vec<u8>), Failure> {
     let documents = match pem::text(&bytes).filter(|_| Kind::of_der(&bytes).is_none()) {
         Some(_) => {
             let blocks = pem::blocks(&bytes).ok_or_else(|| {
-                incomplete("is cut short or damaged: a PEM block has no END line, or is not base64")
+                incomplete("is truncated or damaged: a PEM block has no END line, or is not base64")
             })?;
             let document =
                 |block: &::pem::Pem| Some((Kind::of_label(block.tag())?, block.contents().to_vec()));
@@ -86,7 +86,7 @@ pub fn read(path: &Path, wanted: &[Kind]) -> Result<(Kind, Vec<u8>), Failure> {
     };
     let found = documents.first().map_or("something else".into(), |(kind, _)| format!("a {}", kind.noun()));
     match documents.into_iter().find(|(kind, _)| wanted.contains(kind)) {
-        Some((_, der)) if is_truncated(&der) => Err(incomplete("is cut short: lines are missing")),
+        Some((_, der)) if is_truncated(&der) => Err(incomplete("is truncated: lines are missing")),
         Some(document) => Ok(document),
         None => Err(unexpected(&found)),
     }

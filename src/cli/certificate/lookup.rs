@@ -97,7 +97,7 @@ fn by_name(session: &Session, name: &str) -> Result<Handle, Failure> {
     match called(session, name, &[CKO_CERTIFICATE])?[..] {
         [one] => Ok(one),
         [] => Err(Failure::new(format!("There is no certificate {name}."))
-            .next("`strongroom certificate list` shows what there is.")),
+            .next("`strongroom certificate list` shows the available certificates.")),
         ref found => Err(Failure::new(format!("{} certificates are called {name}.", found.len()))
             .next("name one by its id: `strongroom certificate list`.")),
     }

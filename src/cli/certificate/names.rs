@@ -190,7 +190,7 @@ pub fn subject(text: &str) -> Result<Name, String> {
         sequence.push(RelativeDistinguishedName::try_from(attributes?).map_err(repeated)?);
     }
     let name = sequence.to_der().and_then(|der| Name::from_der(&der));
-    name.map_err(|_| "a name is such as CN=www.example.org,O=Example".into())
+    name.map_err(|_| "write a name like CN=www.example.org,O=Example".into())
 }
 
 /// Escapes a character if it is special in RFC 4514.
@@ -275,7 +275,7 @@ fn parse_attribute(part: &str) -> Result<AttributeTypeAndValue, String> {
     let text = String::from_utf8_lossy(parsed.value.value());
     match oid {
         _ if value.is_empty() => Err(format!("{part} has no value")),
-        Some(COUNTRY) if text.len() != 2 => Err("C is a country's two letters, such as C=DE".into()),
+        Some(COUNTRY) if text.len() != 2 => Err("C must be a country code of two letters, such as C=DE".into()),
         Some(COMMON_NAME) if text.chars().count() > LONGEST_NAME => {
             Err(format!("CN has at most {LONGEST_NAME} characters; --host takes longer names"))
         }
@@ -292,9 +292,9 @@ pub fn host(text: &str) -> Result<String, String> {
     if text.is_ascii() && (plain.split('.').all(is_part) || IpAddr::from_str(text).is_ok()) {
         Ok(text.to_owned())
     } else if text.is_ascii() {
-        Err("a host is such as www.example.org, *.example.org or 192.0.2.7".into())
+        Err("expected a host such as www.example.org, *.example.org or 192.0.2.7".into())
     } else {
-        Err("other letters are written as xn--…".into())
+        Err("write non-ASCII names in Punycode, as xn--…".into())
     }
 }
 

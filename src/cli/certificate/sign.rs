@@ -125,10 +125,11 @@ impl Sign {
         let best =
             certificates.filter(|(_, one)| is_ca_of(signer, one)).max_by_key(|(der, _)| preference(der, now));
         best.map(|(_, one)| one).ok_or_else(|| match self.ca_certificate {
-            Some(_) => Failure::new(format!("This is no CA's certificate of the key {}.", self.key))
-                .next("name the one that belongs to it."),
-            None => Failure::new(format!("The token has no CA's certificate of the key {}.", self.key)).next(format!(
-                "`strongroom certificate import FILE` brings it; `strongroom certificate self-sign {} --ca` makes one.",
+            Some(_) => Failure::new(format!("This is not a CA certificate for the key {}.", self.key))
+                .next("specify the CA certificate that belongs to the key."),
+            None => Failure::new(format!("The token has no CA certificate for the key {}.", self.key)).next(format!(
+                "`strongroom certificate import FILE` imports one; `strongroom certificate self-sign {} --ca` \
+                 creates one.",
                 argument(&self.key)
             )),
         })
@@ -149,7 +150,7 @@ impl Sign {
         })?;
         let wanted = Duration::from_secs(self.days * 24 * 3600);
         if left + Duration::from_secs(24 * 3600) < wanted {
-            notice(format!("The certificate ends with the CA's own, on {}.", day(end(issuer))));
+            notice(format!("The certificate's validity is limited to that of the CA certificate, which expires on {}.", day(end(issuer))));
         }
         Validity::from_now(wanted.min(left)).map_err(unwritten)
     }
@@ -201,7 +202,8 @@ impl Sign {
         }
         if names.is_none() && !self.ca && self.uses.contains(&Use::Server) {
             notice(
-                "The certificate names no host, so clients refuse a server that shows it: --host NAME."
+                "The certificate names no host, so clients will reject a server that presents it: add --host \
+                 NAME."
                     .into(),
             );
         }
@@ -222,10 +224,10 @@ pub fn sign(context: &mut Context, order: &Sign) -> Outcome {
     let limits = issuer.tbs_certificate().get_extension::<BasicConstraints>().ok().flatten();
     if order.ca && limits.is_some_and(|(_, basic)| basic.path_len_constraint == Some(0)) {
         return Err(Failure::new(format!(
-            "The CA of the key {} may sign no other CA's certificate.",
+            "The CA of the key {} is not allowed to sign CA certificates.",
             order.key
         ))
-        .next("let the CA above it sign."));
+        .next("sign with its parent CA."));
     }
     request.verify(&signer.session).map_err(|failure| failure.about(&order.request.display().to_string()))?;
     let subject = order.subject.clone().unwrap_or_else(|| request.subject.clone());

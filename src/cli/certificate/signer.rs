@@ -42,18 +42,18 @@ impl Signer {
         let key = the_one(&session, name)?;
         let info = bytes(&session, key, CKA_PUBLIC_KEY_INFO)?;
         if info.is_empty() {
-            return Err(Failure::new(format!("{name} is no key pair."))
-                .next("`strongroom key list` shows what there is."));
+            return Err(Failure::new(format!("{name} is not a key pair."))
+                .next("`strongroom key list` shows the available keys."));
         }
         if !algorithm::signs(&info) {
-            return Err(Failure::new("This key signs no certificates.").next("take one that signs."));
+            return Err(Failure::new("This key cannot sign certificates.").next("use a signing key."));
         }
         let usage = match mechanism {
             Some(name) => usual::of_document(&session, key, named(name)?)?,
             None => usual::of(&session, key, Purpose::Sign)?,
         };
         let algorithm = algorithm::identifier(&usage, &info).ok_or_else(|| {
-            Failure::usage(format!("{} signs no certificates with this key.", usage.mechanism.name))
+            Failure::usage(format!("{} cannot sign certificates with this key.", usage.mechanism.name))
                 .next("leave --mechanism out, or name one with SHA-256, SHA-384 or SHA-512.")
         })?;
         let info = SubjectPublicKeyInfoOwned::from_der(&info).map_err(unwritten)?;

@@ -76,8 +76,8 @@ impl Context {
         if let Some(remote) = self.remote_slot()? {
             let place = remote.place();
             return Err(Failure::new(format!("The token of slot {id} is at the service {place}.")).next(
-                "run this command as the service's account with the service's configuration. Programs use the slot here, \
-                 and so do `strongroom key`, `certificate`, `crypto` and `status`.",
+                "run this command as the service's account with the service's configuration. Programs can use the \
+                 slot from here, and so can `strongroom key`, `certificate`, `crypto` and `status`.",
             ));
         }
         let config = self.config()?;
@@ -114,8 +114,8 @@ impl Context {
         }
         Err(Failure::new(format!("There is no token yet at {}.", token.path().display()))
             .next(
-            "`strongroom init` makes it with an officer and a user, `strongroom cluster activate` with an officer alone. If \
-             the token lies elsewhere, bring its folder back instead.",
+            "`strongroom init` creates it with an officer and a user, `strongroom cluster activate` with only an \
+             officer. If the token is stored elsewhere, move its directory back instead.",
         ))
     }
 
@@ -188,7 +188,7 @@ pub fn unusable(token: &Token, error: Error) -> Failure {
     }
     let next = match error {
         Error::DeviceError => error.remedy(),
-        _ => "`strongroom doctor` looks at its file and its seal key.",
+        _ => "`strongroom doctor` checks its file and its seal key.",
     };
     Failure::new(format!("The token {} cannot be used.", token.path().display())).next(next)
 }

@@ -154,7 +154,8 @@ impl Source {
         let folder = std::env::temp_dir();
         let failed = |error: io::Error| {
             Failure::new(format!("{}: {error}.", folder.display()))
-                .next(format!("give the data as a file (--data-path), or set {TEMPORARY_FOLDER} to a folder with room for it."))
+                .next(format!("give the data as a file (--data-path), or set {TEMPORARY_FOLDER} to a directory with enough free \
+                 space."))
         };
         let copy = tempfile::tempfile_in(&folder).map_err(failed)?;
         let mut length = 0;

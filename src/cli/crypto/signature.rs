@@ -24,10 +24,10 @@ pub fn is_ecdsa(mechanism: &Mechanism) -> bool {
 pub fn must_be_hash(mechanism: &Mechanism, length: Option<u64>) -> Result<(), Failure> {
     match mechanism.id == CKM_ECDSA && !Hash::ALL.iter().any(|hash| Some(hash.length() as u64) == length) {
         true => Err(Failure::usage(format!(
-            "CKM_ECDSA takes a hash, and {} bytes are none.",
+            "CKM_ECDSA takes a hash, and {} bytes is not a valid hash length.",
             length.unwrap_or(u64::MAX)
         ))
-        .next("ecdsa-sha256 and its like hash the data first; `strongroom crypto hash` makes a hash.")),
+        .next("ecdsa-sha256 and similar mechanisms hash the data first; `strongroom crypto hash` computes a hash.")),
         false => Ok(()),
     }
 }
@@ -37,7 +37,7 @@ impl Format {
     pub fn check(self, mechanism: &Mechanism) -> Result<(), Failure> {
         match self == Format::Der && !is_ecdsa(mechanism) {
             true => Err(Failure::usage(format!(
-                "--signature-format der is for ECDSA; {} has one form only.",
+                "--signature-format der applies only to ECDSA; {} has only one format.",
                 mechanism.name
             ))
             .next("leave it out.")),

@@ -57,9 +57,10 @@ pub fn refused(session: &Session, key: u64, error: Error) -> Failure {
             return Failure::from(error).next(state::suspension_advice("KEY"));
         }
         (Error::KeyFunctionNotPermitted, "not yet valid" | "expired") => {
-            "its owner changes its dates: `strongroom key set-validity KEY --from DATE --until DATE`."
+            "its owner can change its validity period: `strongroom key set-validity KEY --from DATE --until \
+             DATE`."
         }
-        (Error::KeyFunctionNotPermitted, "replaced") => "take the newer one: `strongroom key versions KEY`.",
+        (Error::KeyFunctionNotPermitted, "replaced") => "use the newer version: `strongroom key versions KEY`.",
         _ => return error.into(),
     };
     Failure::from(error).next(next)
@@ -75,7 +76,7 @@ pub fn confirm(context: &mut Context, session: &Session, key: u64, purpose: Purp
     let password = context.options.identity.password_again(&password, user.role, &user.name)?;
     session.confirm(password).map_err(|error| match error {
         Error::FunctionNotSupported => {
-            Failure::new("This key asks for the password at each use, and the service does not take it.")
+            Failure::new("This key requires the password for each use, which the service does not support.")
                 .next("restart the service with the installed version.")
         }
         other => other.into(),
@@ -160,8 +161,8 @@ impl Task {
                     let (mechanism, earlier) =
                         (self.mechanism.name, versions::name(&self.session, *earlier)?);
                     notice(format!(
-                        "{mechanism} does not notice a wrong key. If this is not your data, an earlier version encrypted it: \
-                         `strongroom crypto decrypt {} FILE`.",
+                        "{mechanism} does not detect a wrong key. If this is not your data, an earlier version \
+                         encrypted it: `strongroom crypto decrypt {} FILE`.",
                         argument(&earlier)
                     ));
                 }
@@ -183,7 +184,7 @@ impl Task {
                 Ok(()) => {
                     // Discard the errors that the library logged for the other versions.
                     reasons();
-                    notice(format!("{name}, another version of this key, opened it."));
+                    notice(format!("{name}, another version of this key, decrypted it."));
                     return Ok(Some(name));
                 }
                 Err(Ended::Refused(_)) => {}

@@ -148,7 +148,7 @@ pub fn of(session: &Session, key: u64, purpose: Purpose) -> Result<Usage, Failur
     let usage = |(name, hash)| Some(Usage { mechanism: named(name).ok()?, hash });
     let fits = |usage: &Usage| allowed.is_empty() || allowed.contains(&usage.mechanism.id);
     of_data.chain(of_hashes).filter_map(usage).find(fits).ok_or_else(|| {
-        Failure::usage("This key has no usual mechanism for that.")
+        Failure::usage("This key has no default mechanism for this operation.")
             .next("name one with --mechanism; `strongroom mechanism list` shows all.")
     })
 }

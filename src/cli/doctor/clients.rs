@@ -37,7 +37,7 @@ fn module_finding(check: &str, files: Vec<(PathBuf, String)>, how: &str) -> Find
     match modules.iter().find(|module| module.is_absolute() && !module.is_file()) {
         Some(missing) => Finding::wrong(
             check,
-            format!("{} names {}, which is not there", path.display(), missing.display()),
+            format!("{} refers to {}, which does not exist", path.display(), missing.display()),
             "Correct the path.",
         ),
         None => Finding::ok(check, path.display().to_string()),

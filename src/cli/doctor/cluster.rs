@@ -25,21 +25,21 @@ fn connection(check: String, token: &Token) -> Option<Finding> {
     Some(match sync_lock::condition(token.path()) {
         _ if token.was_removed().unwrap_or(false) => Finding::look(
             check,
-            "this host was removed from its cluster, and serves on by itself",
-            "Take its agent out of service.",
+            "this host was removed from its cluster, and continues to serve as a standalone host",
+            "Disable its agent.",
         ),
         Some(now) if now.connected => {
-            Finding::ok(check, format!("in touch with the others through {}", now.endpoint))
+            Finding::ok(check, format!("connected to the cluster through {}", now.endpoint))
         }
         Some(now) if !now.last_error.is_empty() => Finding::look(
             check,
             format!("cut off: {}", now.last_error),
-            "docs/cluster-troubles.md, \"Why a host is cut off\", has what to do.",
+            "See docs/cluster-troubles.md, \"Why a host is cut off\".",
         ),
-        Some(_) => Finding::look(check, "about to reach the others", status),
+        Some(_) => Finding::look(check, "connecting to the cluster", status),
         None => Finding::look(
             check,
-            "nobody keeps this host in step just now",
+            "no process is currently replicating this host's token",
             "Run `strongroom agent` as a service: `strongroom agent --print-unit`.",
         ),
     })

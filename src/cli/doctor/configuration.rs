@@ -15,14 +15,14 @@ pub fn configuration(context: &Context, usable: bool) -> Finding {
         return Finding::wrong(
             "configuration",
             format!("{found} cannot be used"),
-            "Mend what the reason below says.",
+            "Fix the error shown below.",
         );
     }
     match path.as_deref().map(std::fs::metadata) {
         Some(Ok(file)) if system::others_can_write(&file) => Finding::wrong(
             "configuration",
             format!("{found} can be written by others"),
-            "chmod go-w: whoever writes it decides which token programs see.",
+            "chmod go-w: anyone who can write to it controls which token programs see.",
         ),
         Some(Ok(file)) if file.len() == 0 => {
             Finding::ok("configuration", format!("{found}: empty, so built-in defaults"))

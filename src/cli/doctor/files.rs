@@ -44,7 +44,7 @@ pub fn module() -> Finding {
         }
         None => Finding::look(
             "module",
-            format!("no {MODULE} beside this command or in the usual folders"),
+            format!("no {MODULE} next to this command or in the standard directories"),
             "Install it, or name it in the variable STRONGROOM.",
         ),
     }
@@ -62,7 +62,7 @@ pub fn slots(context: &mut Context, quick: bool, findings: &mut Vec<Finding>) ->
         if !token.is_made() {
             findings.push(Finding::none(
                 name("token"),
-                format!("{} is not there yet; `strongroom init` makes it", slot.path.display()),
+                format!("{} does not exist yet; `strongroom init` creates it", slot.path.display()),
             ));
             continue;
         }
@@ -103,7 +103,7 @@ pub fn slots(context: &mut Context, quick: bool, findings: &mut Vec<Finding>) ->
 fn loosened(check: String, slot: &SlotConfig) -> Option<Finding> {
     let switches = slot.allow.switches().map(|switch| format!("{} ({})", switch.name(), switch.attack()));
     let found = switches.collect::<Vec<_>>().join("; ");
-    let next = "Take out of [slot.allow] what no program needs.";
+    let next = "Remove the [slot.allow] settings that no program needs.";
     (!found.is_empty()).then(|| Finding::look(check, format!("loosened: {found}"), next))
 }
 
@@ -111,9 +111,9 @@ fn loosened(check: String, slot: &SlotConfig) -> Option<Finding> {
 fn mode(check: String, slot: &SlotConfig) -> Option<Finding> {
     let found = match (slot.allow.is_approved_only(), slot.token_ivs) {
         (true, _) => {
-            "approved_only: nothing but what FIPS 140-3 approves, and IVs of AES-GCM are the token's"
+            "approved_only: only what FIPS 140-3 approves is allowed, and the token generates AES-GCM IVs"
         }
-        (false, true) => "token_ivs: an IV of AES-GCM that is zeros gives way to one of the token's",
+        (false, true) => "token_ivs: an all-zero AES-GCM IV is replaced by one that the token generates",
         (false, false) => return None,
     };
     Some(Finding::ok(check, found))
@@ -122,7 +122,7 @@ fn mode(check: String, slot: &SlotConfig) -> Option<Finding> {
 /// Reports the attribute defaults applied to templates, and those omitted because of the key protection rules.
 fn defaults(name: impl Fn(&str) -> String, slot: &SlotConfig) -> Vec<Finding> {
     let Some(token) = slot.defaults else { return Vec::new() };
-    let found = format!("{}: what templates leave out is as in {}, but for", token.name(), token.token());
+    let found = format!("{}: attributes omitted from templates have the same defaults as in {}, except for", token.name(), token.token());
     let left_out = left_out(token, slot.allow).map(|row| {
         let (attributes, switch) = (row.attributes(token), row.switch.name());
         Finding::ok(name("left out"), format!("{attributes} of {}: {} (without {switch})", row.of, row.why))
@@ -132,7 +132,7 @@ fn defaults(name: impl Fn(&str) -> String, slot: &SlotConfig) -> Vec<Finding> {
 
 fn unreadable(check: String, path: &Path, error: &std::io::Error) -> Finding {
     let found = format!("{}: {error}", path.display());
-    Finding::wrong(check, found, "Put it back, or run this as the user who owns it.")
+    Finding::wrong(check, found, "Restore it, or run this as the user who owns it.")
 }
 
 /// Checks that only the owner can write to the directory, since any writer could replace the token. A group that shares
@@ -164,7 +164,7 @@ fn disk(check: String, token: &Path) -> Option<Finding> {
     let found =
         if left < 1024 { format!("it is full: {left} KiB are left") } else { "the quota is used up".into() };
     is_full.then(|| {
-        Finding::wrong(check, found, "Make room: nothing can be changed now, and perhaps nobody can log in.")
+        Finding::wrong(check, found, "Free some disk space: no changes can be saved, and logins may fail.")
     })
 }
 
@@ -192,15 +192,15 @@ fn one_host(check: String, slot: &SlotConfig) -> Option<Finding> {
 fn copy(check: String, path: &Path) -> Finding {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let found = format!(
-        "`strongroom backup create` at any time; or, while no program runs, {name} together with {name}-wal, if that \
-         is there, and the seal key apart from them"
+        "`strongroom backup create` at any time; or, while no program is running, copy {name} together with \
+         {name}-wal, if it exists, and store the seal key separately"
     );
     Finding::ok(check, found)
 }
 
 fn open_to_others(check: String, path: &Path, file: &Metadata) -> Finding {
     let mode = file.permissions().mode() & 0o7777;
-    let found = format!("{} is open to others ({mode:o})", path.display());
+    let found = format!("{} is accessible to other users ({mode:o})", path.display());
     Finding::wrong(check, found, format!("chmod o-rwx {}", path.display()))
 }
 
@@ -228,11 +228,11 @@ fn seal(check: String, slot: &SlotConfig) -> Finding {
         Err(error) => Finding::wrong(
             check,
             format!("{}: {error}", path.display()),
-            "Without it nobody opens the token: put it back from your copy, or run this as its owner.",
+            "Without it the token cannot be opened: restore it from your copy, or run this as its owner.",
         ),
         Ok(file) if file.permissions().mode() & forbidden(&file) != 0 => {
             let mode = file.permissions().mode() & 0o7777;
-            let found = format!("{} is open to others ({mode:o})", path.display());
+            let found = format!("{} is accessible to other users ({mode:o})", path.display());
             Finding::wrong(check, found, format!("chmod 600 {}", path.display()))
         }
         Ok(_) => Finding::ok(check, path.display().to_string()),
@@ -247,12 +247,12 @@ fn seals(check: String, token: &Token) -> Option<Finding> {
         Some(found.collect::<Vec<_>>().join(", ")).filter(|numbers| !numbers.is_empty())
     };
     if let Some(numbers) = numbers(SealState::Altered) {
-        let next = "`strongroom seal remove NUMBER`, and find out who writes the token's file.";
+        let next = "Run `strongroom seal remove NUMBER`, and find out who modified the token's file.";
         return Some(Finding::wrong(check, format!("altered: {numbers}"), next));
     }
     let numbers = numbers(SealState::LeftOver)?;
-    let next = "`strongroom seal rotate` once more, or `strongroom seal remove NUMBER`.";
-    Some(Finding::look(check, format!("left of a rotation that was broken off: {numbers}"), next))
+    let next = "Run `strongroom seal rotate` again, or `strongroom seal remove NUMBER`.";
+    Some(Finding::look(check, format!("left over from an interrupted rotation: {numbers}"), next))
 }
 
 /// Warns about users who are one failed attempt from lockout. pkcs11-provider refuses to log them in.
@@ -265,8 +265,8 @@ fn last_try(check: String, token: &Token, max_failures: u32) -> Option<Finding> 
         "one try left: {}; OpenSSL's pkcs11-provider then refuses the right password, too",
         names.join(", ")
     );
-    let next = "Log in once with the right password, such as by `strongroom key list --user NAME`; or an officer's \
-                `strongroom user unlock NAME`.";
+    let next = "Log in once with the correct password, for example with `strongroom key list --user NAME`; or have an \
+     officer run `strongroom user unlock NAME`.";
     (!names.is_empty()).then(|| Finding::look(check, found, next))
 }
 
@@ -286,7 +286,8 @@ fn state(check: String, token: &Token) -> Finding {
     };
     if info.flags & cryptoki_sys::CKF_WRITE_PROTECTED != 0 {
         let found = format!("{} is read-only for this user", info.label);
-        let next = "Give this user write access to file and folder, if it should write, or make room if the disk is full.";
+        let next = "If this user needs to write, grant write access to the file and its directory, or free some space if the \
+         disk is full.";
         return Finding::look(check, found, next);
     }
     let users = match token.users() {
@@ -300,7 +301,7 @@ fn state(check: String, token: &Token) -> Finding {
         _ => Finding::look(
             check,
             format!("{found}; locked: {}", locked.join(", ")),
-            "An officer ends a lock: `strongroom user unlock NAME`.",
+            "An officer can unlock a user: `strongroom user unlock NAME`.",
         ),
     }
 }

@@ -55,7 +55,7 @@ pub fn recent_errors(context: &mut Context) -> Result<Vec<Finding>, Failure> {
     let Some(path) = context.config()?.log.clone().filter(|path| path != "stderr") else {
         return Ok(vec![Finding::none(
             "log",
-            "none is kept; `log = \"FILE\"` in the configuration starts one",
+            "not configured; set `log = \"FILE\"` in the configuration to enable it",
         )]);
     };
     if let Err(error) = writable(Path::new(&path)) {

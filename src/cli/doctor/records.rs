@@ -16,11 +16,11 @@ pub fn records(check: String, token: &Token) -> Finding {
     let mut progress = Progress::new("records");
     let report = token.verify(&mut |done, all| progress.at(done, all));
     progress.end();
-    let next = "`strongroom verify` names all of them; restore it from a backup.";
+    let next = "`strongroom verify` lists all of them; restore it from a backup.";
     match report {
         Ok(report) if report.faults.is_empty() => Finding::ok(
             check,
-            format!("{} records and {} entries of the audit log are whole", report.records, report.entries),
+            format!("{} records and {} entries of the audit log are intact", report.records, report.entries),
         ),
         Ok(report) => {
             let first = report.faults.first().cloned().unwrap_or_default();
@@ -61,8 +61,9 @@ fn usable_without_login(check: String, token: &Token) -> Option<Finding> {
         |class| token.find(nobody, &vec![(CKA_CLASS, Value::Ulong(class))]).map_or(0, |found| found.len());
     let many: usize = [CKO_SECRET_KEY, CKO_PRIVATE_KEY].into_iter().map(of_class).sum();
     let found =
-        format!("secret or private keys that anybody uses without a login (CKA_PRIVATE is false): {many}");
-    let next = "`strongroom key info` says it of each; make keys anew that are not meant for all (pkcs11-tool --private).";
+        format!("secret or private keys that anyone can use without a login (CKA_PRIVATE is false): {many}");
+    let next = "`strongroom key info` shows this for each key; recreate the keys that should require a login (pkcs11-tool \
+     --private).";
     (many > 0).then(|| Finding::look(check, found, next))
 }
 
@@ -78,7 +79,7 @@ pub fn hidden_from_java(check: String, token: &Token) -> Option<Finding> {
         "private keys that Java does not show, because no certificate has their CKA_ID: {}",
         ids.join(", ")
     );
-    let next = "`strongroom key list` names them to their owner; keytool -importcert puts a certificate beside a key.";
+    let next = "Their owner can see them with `strongroom key list`; keytool -importcert adds a certificate to a key.";
     (!ids.is_empty()).then(|| Finding::look(check, found, next))
 }
 
@@ -92,24 +93,24 @@ pub fn backups(check: String, token: &Token, now: SystemTime) -> Finding {
     let ahead = newest.ahead.map(|file| file.path.display().to_string());
     let Some(newest) = newest.file else {
         if let Some(ahead) = ahead {
-            return Finding::look(check, format!("all are of the future, such as {ahead}"), CLOCK);
+            return Finding::look(check, format!("all are dated in the future, such as {ahead}"), CLOCK);
         }
         let found = format!("none in {}", folder.display());
         let next = match schedule {
-            Some(_) => "`strongroom backup create --scheduled` makes the first; a timer has to run it.",
+            Some(_) => "`strongroom backup create --scheduled` creates the first; a timer has to run it.",
             None => {
-                "`strongroom backup create` makes one, `strongroom backup schedule` sees to the next ones."
+                "`strongroom backup create` creates one; `strongroom backup schedule` schedules regular backups."
             }
         };
         return Finding::look(check, found, next);
     };
-    let made = format!("the last of {}", newest.header.made);
+    let made = format!("last backup {}", newest.header.made);
     let age = newest.header.made_at().and_then(|made| now.duration_since(made).ok()).unwrap_or_default();
     if !newest.is_intact() {
         return Finding::wrong(
             check,
             format!("{made} is damaged"),
-            "`strongroom backup create` makes another one.",
+            "Create a new one with `strongroom backup create`.",
         );
     }
     match schedule {
@@ -117,8 +118,8 @@ pub fn backups(check: String, token: &Token, now: SystemTime) -> Finding {
         Some(schedule) if age > schedule.every() * 2 => Finding::wrong(
             check,
             format!("every {} hours, and {made}", schedule.every_hours),
-            "Look at the timer (`systemctl status strongroom-backup.timer`); `strongroom backup create --scheduled` \
-             makes one now.",
+            "Check the timer (`systemctl status strongroom-backup.timer`); `strongroom backup create --scheduled` \
+             creates a backup now.",
         ),
         schedule => {
             let every = schedule.map(|schedule| format!("every {} hours", schedule.every_hours));
@@ -132,9 +133,10 @@ pub fn backups(check: String, token: &Token, now: SystemTime) -> Finding {
 }
 
 /// The remedy for a backup dated in the future.
-const CLOCK: &str = "The clock was wrong when it was made, or is now (`timedatectl`). Such a backup is never removed by itself.";
+const CLOCK: &str = "The clock was wrong when it was created, or is wrong now (`timedatectl`). Such a backup is never removed \
+ automatically.";
 
 fn unreadable(check: String, folder: &str, error: Error) -> Finding {
-    let next = "Run this as the user who makes the backups.";
+    let next = "Run this as the user who creates the backups.";
     Finding::look(check, format!("{folder} cannot be read ({})", error.name()), next)
 }

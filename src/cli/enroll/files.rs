@@ -50,7 +50,7 @@ pub struct Written {
 pub fn unwritten(path: &Path) -> impl Fn(io::Error) -> Failure {
     move |error| {
         let next = match error.kind() {
-            ErrorKind::StorageFull | ErrorKind::QuotaExceeded => "make room on the disk.".into(),
+            ErrorKind::StorageFull | ErrorKind::QuotaExceeded => "free some disk space.".into(),
             _ => format!("run this as {ADMINISTRATOR}, or name a configuration of your own with --config."),
         };
         Failure::new(format!("{} cannot be written: {error}.", path.display())).next(next)

@@ -166,10 +166,10 @@ pub fn invitation(text: &str) -> Result<Line, Failure> {
     let Some(last) = lines.pop() else {
         if host_keys(text).is_ok() {
             return Err(
-                Failure::usage("This is a line of `strongroom serve host-key`.").next("pass it to --trust.")
+                Failure::usage("This line is from `strongroom serve host-key`.").next("pass it to --trust.")
             );
         }
-        return Err(Failure::usage("This is no line of `strongroom serve enroll`, or it was cut.")
+        return Err(Failure::usage("This line is not from `strongroom serve enroll`, or it was truncated.")
             .next("copy all of it."));
     };
     // Released versions take the last word, whatever comes before it.
@@ -186,7 +186,7 @@ pub fn invitation(text: &str) -> Result<Line, Failure> {
 
 fn damaged(command: &str) -> Failure {
     Failure::usage(format!(
-        "This line of `strongroom {command}` has a typo, or it was cut: its checksum is wrong."
+        "This line from `strongroom {command}` has a typo, or it was truncated: its checksum is wrong."
     ))
     .next("copy all of it again. Nothing was sent or changed.")
 }
@@ -195,7 +195,7 @@ fn damaged(command: &str) -> Failure {
 pub fn host_keys(text: &str) -> Result<Vec<PublicKey>, Failure> {
     let words = Words::of(text);
     let mut found: Vec<Vec<PublicKey>> = Vec::new();
-    let mut failure = Failure::usage("This is no line of `strongroom serve host-key`, or it was cut.")
+    let mut failure = Failure::usage("This line is not from `strongroom serve host-key`, or it was truncated.")
         .next("copy all of it.");
     for (start, prefix) in words.joined.match_indices("keys:") {
         match keys_at(&words, start + prefix.len()) {

@@ -49,7 +49,7 @@ pub struct SetAttribute {
 pub fn class(text: &str) -> Result<u64, String> {
     let plain = text.trim_end_matches("-key");
     let found = CLASSES.iter().find(|(name, _)| *name == plain);
-    found.map(|(_, class)| *class).ok_or_else(|| "a class is private, secret or public".into())
+    found.map(|(_, class)| *class).ok_or_else(|| "the class must be private, secret or public".into())
 }
 
 /// The attribute with this name: `label`, `wrap-with-trusted`, `CKA_END_DATE`, or a field of `key info`.
@@ -97,13 +97,13 @@ fn number(kind: AttributeType, text: &str) -> Option<u64> {
 /// Parses an attribute's name and textual value.
 pub fn parse(name: &str, text: &str) -> Result<Assignment, String> {
     let (kind, shape) = named(name)?;
-    let wrong = |wanted: &str| format!("{name} is {wanted}, and not {text:?}");
+    let wrong = |wanted: &str| format!("{name} must be {wanted}, not {text:?}");
     let value = match shape {
         Shape::Bool => flag(text).map(Value::Bool).ok_or_else(|| wrong("true or false"))?,
         Shape::Ulong => number(kind, text).map(Value::Ulong).ok_or_else(|| wrong("a number or its name"))?,
-        Shape::Date => date(text).ok_or_else(|| wrong("a day such as 2030-12-31"))?,
+        Shape::Date => date(text).ok_or_else(|| wrong("a date such as 2030-12-31"))?,
         Shape::Bytes => match text.strip_prefix("0x") {
-            Some(digits) => Value::Bytes(hex(digits).map_err(|_| wrong("a text, or hex after 0x"))?.0),
+            Some(digits) => Value::Bytes(hex(digits).map_err(|_| wrong("text, or hex after 0x"))?.0),
             None => Value::Bytes(text.as_bytes().to_vec()),
         },
         Shape::Mechanisms => {
@@ -111,21 +111,21 @@ pub fn parse(name: &str, text: &str) -> Result<Assignment, String> {
             let found = words.map(|word| Some(mechanism(word).ok()?.id));
             Value::Mechanisms(found.collect::<Option<_>>().ok_or_else(|| wrong("mechanisms, with commas"))?)
         }
-        Shape::Secret => return Err(format!("{name} is key material: `strongroom key import` brings it")),
-        Shape::Template => return Err(format!("{name} is a template, which programs set")),
+        Shape::Secret => return Err(format!("{name} is key material: import it with `strongroom key import`")),
+        Shape::Template => return Err(format!("{name} is a template, which only programs can set")),
     };
     Ok((kind, value))
 }
 
 fn pair(text: &str) -> Result<Assignment, String> {
-    let (name, value) = text.split_once('=').ok_or("this is no NAME=VALUE")?;
+    let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE")?;
     parse(name, value)
 }
 
 /// `NAME=VALUE` for a new key. Refuses token=false: a session key would be gone when the command ends.
 pub fn assignment(text: &str) -> Result<Assignment, String> {
     match pair(text)? {
-        (CKA_TOKEN, Value::Bool(false)) => Err("a key of a session would be gone with the command".into()),
+        (CKA_TOKEN, Value::Bool(false)) => Err("a session key would be destroyed when the command exits".into()),
         assignment => Ok(assignment),
     }
 }
@@ -135,7 +135,7 @@ pub fn filter(text: &str) -> Result<Assignment, String> {
     match text.strip_prefix("key-reference=") {
         Some(id) => Ok((CKA_UNIQUE_ID, Value::Bytes(id.as_bytes().to_vec()))),
         None => {
-            let term = text.strip_prefix("attr.").ok_or("a filter is attr.NAME=VALUE or key-reference=ID")?;
+            let term = text.strip_prefix("attr.").ok_or("a filter must be attr.NAME=VALUE or key-reference=ID")?;
             pair(term).or_else(|error| curve_term(term).ok_or(error))
         }
     }
@@ -229,9 +229,10 @@ impl Run for SetAttribute {
                     .next("`strongroom key info` shows its owner, and whether it is modifiable.")
             }
             Error::AttributeReadOnly => {
-                Failure::new(format!("{} of {} stays as it is.", self.name, self.key))
-                    .because("it never changes, changes one way only, or is an officer's to set")
-                    .next("`strongroom key info` shows what it is; a new key may have it otherwise.")
+                Failure::new(format!("{} of {} was not changed.", self.name, self.key))
+                    .because("it is read-only, can change in one direction only, or can be set only by an officer")
+                    .next("`strongroom key info` shows its current value; a new key can be created with a different \
+                     one.")
             }
             other => other.into(),
         })?;
@@ -255,12 +256,12 @@ impl SetAttribute {
     fn trust_unseen(&self, session: &Session, id: Id, trusted: bool) -> Outcome {
         session.trust(id, trusted).map_err(|error| match error {
             Error::ArgumentsBad => Failure::new(format!("There is no secret key {}.", self.key))
-                .next("its owner sees the id with `strongroom key info`."),
+                .next("its owner can see the id with `strongroom key info`."),
             other => other.into(),
         })?;
         let what = match trusted {
-            true => "is trusted now, if it was made here and could never leave",
-            false => "is trusted no more",
+            true => "is now trusted, provided that it was generated in this token and was never extractable",
+            false => "is no longer trusted",
         };
         Ok(Answer::done(
             format!("{} {what}.", self.key),
