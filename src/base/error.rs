@@ -67,17 +67,22 @@ macro_rules! codes {
 
 codes! {
     ActionProhibited = CKR_ACTION_PROHIBITED:
-        "The object or the user does not let this happen: CKA_DESTROYABLE, CKA_COPYABLE or CKA_MODIFIABLE is false, a rule of the token forbids it, or a service does not let this program log in as the user or call C_InitToken.",
-        "The log or a trace has the reason. These attributes only ever get stricter: make a new object with what you need. A service's token is initialised on its host, by `strongroom init`.";
+        "The action is not permitted for this object or user: CKA_DESTROYABLE, CKA_COPYABLE or CKA_MODIFIABLE is \
+         false, a rule of the token forbids it, or a service does not let this program log in as the user or call \
+         C_InitToken.",
+        "The log or a trace has the reason. These attributes can only become stricter: create a new object with \
+         the attributes you need. A service's token is initialised on its host, with `strongroom init`.";
     AeadDecryptFailed = CKR_AEAD_DECRYPT_FAILED:
-        "The message does not open: another key, nonce, tag or additional data, or it was altered.",
-        "Check key and parameters; then take the message for forged.";
+        "The message failed authentication: the key, nonce, tag or additional data is wrong, or the message was \
+         altered.",
+        "Check the key and the parameters. If they are correct, treat the message as forged.";
     ArgumentsBad = CKR_ARGUMENTS_BAD:
-        "An argument makes no sense: a NULL pointer, a length that does not fit, a name that is not there, or a configuration that cannot be read.",
+        "An argument is invalid: a NULL pointer, a wrong length, an unknown name, or a configuration that cannot \
+         be read.",
         "The log says which one (`log` in the configuration); STRONGROOM_TRACE=file shows what the program passed.";
     AttributeReadOnly = CKR_ATTRIBUTE_READ_ONLY:
-        "The attribute cannot be set: the token computes it, or it never changes after the object was made.",
-        "Leave it out of the template; to have another value, copy the object or make a new one.";
+        "The attribute cannot be set: the token computes it, or it never changes after the object is created.",
+        "Leave it out of the template; to get a different value, copy the object or create a new one.";
     AttributeSensitive = CKR_ATTRIBUTE_SENSITIVE:
         "The attribute holds key material of a sensitive or unextractable key, which is never shown.",
         "Use the key inside the token, or wrap it if CKA_EXTRACTABLE is true.";
@@ -85,13 +90,13 @@ codes! {
         "The object's class or key type has no such attribute.",
         "Check CKA_CLASS and CKA_KEY_TYPE; a program that asks for everything may ignore this.";
     AttributeValueInvalid = CKR_ATTRIBUTE_VALUE_INVALID:
-        "An attribute has a value that is not allowed or does not decode.",
+        "An attribute has a value that is not allowed or cannot be decoded.",
         "Look at the values in a trace: lengths, DER encodings, sizes out of range.";
     BufferTooSmall = CKR_BUFFER_TOO_SMALL:
-        "The buffer for the result is too small; nothing was lost and the operation goes on.",
-        "Call again with the length that was answered.";
+        "The output buffer is too small; nothing was lost and the operation is still active.",
+        "Call again with a buffer of the length that was returned.";
     CantLock = CKR_CANT_LOCK:
-        "The program wants locks that this library cannot work with.",
+        "The program requested a locking model that this library does not support.",
         "Set CKF_OS_LOCKING_OK in C_Initialize.";
     CryptokiAlreadyInitialized = CKR_CRYPTOKI_ALREADY_INITIALIZED:
         "C_Initialize was called before in this process.",
@@ -100,61 +105,69 @@ codes! {
         "C_Initialize was not called, or C_Finalize was, perhaps by another thread or library of the process.",
         "Call C_Initialize first; after a fork, in the child too.";
     CurveNotSupported = CKR_CURVE_NOT_SUPPORTED:
-        "The elliptic curve is not here, or another mechanism's.",
+        "The elliptic curve is not supported, or belongs to a different mechanism.",
         "Choose in CKA_EC_PARAMS: P-224 to P-521, secp256k1, a brainpool curve (r1), Ed25519, Ed448, X25519 or X448.";
     DataInvalid = CKR_DATA_INVALID:
-        "The data is not what the mechanism takes.",
-        "Raw RSA and hashes have their own form; use the mechanism that hashes by itself if you have a whole message.";
+        "The data is not valid for the mechanism.",
+        "Raw RSA and pre-hashed input need a specific format; if you have a whole message, use a mechanism that \
+         hashes it.";
     DataLenRange = CKR_DATA_LEN_RANGE:
-        "The data is too long or too short for the mechanism and the key, or no whole number of blocks.",
+        "The data is too long or too short for the mechanism and the key, or is not a whole number of blocks.",
         "Use a mechanism that hashes or pads, or a larger key.";
     DeviceError = CKR_DEVICE_ERROR:
         "The token's file is damaged, was altered, or cannot be read.",
         "Run `strongroom verify`: it names what is wrong. Restore that from a backup.";
     DeviceMemory = CKR_DEVICE_MEMORY:
-        "No room: the disk or the memory is full. Nothing was changed.",
-        "Make room on the token's disk, then try again.";
+        "The disk or the memory is full. Nothing was changed.",
+        "Free some space on the token's disk, then try again.";
     DeviceRemoved = CKR_DEVICE_REMOVED:
-        "The token's file is gone, or the service that has the token ended.",
+        "The token's file is gone, or the service that hosts the token has stopped.",
         "Put the file back, or start the service again. `strongroom doctor` says where the configuration points.";
     DomainParamsInvalid = CKR_DOMAIN_PARAMS_INVALID:
-        "The curve or domain parameters do not decode or are not supported.",
-        "CKA_EC_PARAMS takes a DER object identifier or a curve's name; Diffie-Hellman the primes of RFC 7919 and RFC 3526 from 2048 bits, with generator 2.";
+        "The curve or domain parameters cannot be decoded or are not supported.",
+        "CKA_EC_PARAMS takes a DER object identifier or a curve's name. Diffie-Hellman takes the primes of RFC \
+         7919 and RFC 3526 with at least 2048 bits, and generator 2.";
     EncryptedDataInvalid = CKR_ENCRYPTED_DATA_INVALID:
-        "The ciphertext does not open: another key, IV or additional data, or it was altered.",
-        "Check key, mechanism and parameters; then take the data for forged.";
+        "The ciphertext cannot be decrypted: the key, IV or additional data is wrong, or the ciphertext was \
+         altered.",
+        "Check the key, mechanism and parameters. If they are correct, treat the data as forged.";
     EncryptedDataLenRange = CKR_ENCRYPTED_DATA_LEN_RANGE:
         "The ciphertext's length is impossible for this mechanism and key.",
         "Check that all of it arrived and that nothing encoded it (base64, hex).";
     FunctionCanceled = CKR_FUNCTION_CANCELED:
-        "The call was ended by another one.",
+        "The call was cancelled by another call.",
         "Start the operation again.";
     FunctionFailed = CKR_FUNCTION_FAILED:
-        "It did not work: another process changed the same object first, or holds the token's file for too long.",
-        "Try again; if it stays, the log says why.";
+        "The call failed: another process changed the same object first, or held the lock on the token's file for \
+         too long.",
+        "Try again; if the error persists, the log says why.";
     FunctionNotParallel = CKR_FUNCTION_NOT_PARALLEL:
         "Parallel functions are not part of PKCS#11 any more.",
-        "Nothing to do: the standard wants this answer from C_GetFunctionStatus and C_CancelFunction.";
+        "Nothing to do: the standard requires C_GetFunctionStatus and C_CancelFunction to return this code.";
     FunctionNotSupported = CKR_FUNCTION_NOT_SUPPORTED:
         "The function is not built into this version.",
-        "Most programs have another way.";
+        "Most programs can fall back to another function.";
     GeneralError = CKR_GENERAL_ERROR:
-        "Something broke inside the library. The session stays usable.",
-        "Look into the log, and report it with the line that stands there.";
+        "An internal error occurred in the library. The session stays usable.",
+        "Check the log, and include the error line in a bug report.";
     HostMemory = CKR_HOST_MEMORY:
         "The process has no memory left; a login needs 64 MiB for a moment.",
-        "Give it more, or make the password's price smaller ([slot.kdf] memory_kib) and set it anew.";
+        "Give it more memory, or lower the cost of password hashing ([slot.kdf] memory_kib) and set the password \
+         again.";
     KeyChanged = CKR_KEY_CHANGED:
         "The key of a saved operation state is not the one that was given.",
         "Give C_SetOperationState the key the state was saved with.";
     KeyFunctionNotPermitted = CKR_KEY_FUNCTION_NOT_PERMITTED:
-        "The key may not be used for this: its CKA_ flag is false, its owner suspended it, today is outside its dates, a newer version took its place, or an officer asks for a private key.",
-        "Log in as the crypto user (CU) who owns the key; look at CKA_SIGN, CKA_DECRYPT, CKA_WRAP and their kind, and at `strongroom key info`.";
+        "The key may not be used for this: its CKA_ flag is false, its owner suspended it, today is outside its \
+         validity period, a newer version has replaced it, or an officer tried to use a private key.",
+        "Log in as the crypto user (CU) who owns the key; check CKA_SIGN, CKA_DECRYPT, CKA_WRAP and the other \
+         usage flags, and `strongroom key info`.";
     KeyHandleInvalid = CKR_KEY_HANDLE_INVALID:
-        "There is no such key, or not for you: handles live in one process, and private keys are seen after the login of their owner only.",
-        "Log in, search the key again, and use the handle of this process.";
+        "There is no such key, or you cannot access it: handles are valid in one process only, and private keys \
+         are visible only after their owner logs in.",
+        "Log in, search for the key again, and use the handle that this process gets.";
     KeyIndigestible = CKR_KEY_INDIGESTIBLE:
-        "The key's value may not go into a digest.",
+        "The key's value may not be digested.",
         "Only secret keys whose value may be read can be digested.";
     KeyNeeded = CKR_KEY_NEEDED:
         "The saved operation state needs its key.",
@@ -163,8 +176,10 @@ codes! {
         "The saved operation state has no key, and one was given.",
         "Pass 0 for both keys.";
     KeyNotWrappable = CKR_KEY_NOT_WRAPPABLE:
-        "The key may not be wrapped by this one: it is of the wrong class, CKA_WRAP_WITH_TRUSTED is true and the wrapping key is not trusted, or a rule against attacks stands against it.",
-        "Let an officer set CKA_TRUSTED on the wrapping key, or wrap with a trusted one; the log names a rule and its switch.";
+        "The key may not be wrapped by this one: it is of the wrong class, CKA_WRAP_WITH_TRUSTED is true and the \
+         wrapping key is not trusted, or a key protection rule forbids it.",
+        "Have an officer set CKA_TRUSTED on the wrapping key, or wrap with a trusted one; the log names the rule \
+         and its switch.";
     KeySizeRange = CKR_KEY_SIZE_RANGE:
         "The key is too small or too large for the mechanism.",
         "`strongroom mechanism info NAME` shows the sizes.";
@@ -173,13 +188,13 @@ codes! {
         "`strongroom mechanism info NAME` shows which.";
     KeyUnextractable = CKR_KEY_UNEXTRACTABLE:
         "CKA_EXTRACTABLE is false: the key never leaves the token, and that cannot be changed.",
-        "Make a new key with CKA_EXTRACTABLE true if it must be wrapped; keep this one where it is.";
+        "Generate a new key with CKA_EXTRACTABLE true if it must be wrapped; keep this one where it is.";
     MechanismInvalid = CKR_MECHANISM_INVALID:
         "There is no such mechanism, it cannot do this, [slot.allow] does not turn it on, or the key's CKA_ALLOWED_MECHANISMS leaves it out.",
         "`strongroom mechanism list` shows what each can do and needs.";
     MechanismParamInvalid = CKR_MECHANISM_PARAM_INVALID:
-        "The mechanism's parameter is missing, of the wrong size, or has values that do not fit.",
-        "A trace shows what was passed; IVs, tag lengths and hash names are the usual suspects.";
+        "The mechanism's parameter is missing, has the wrong size, or has invalid values.",
+        "A trace shows what was passed; check IVs, tag lengths and hash names first.";
     NeedToCreateThreads = CKR_NEED_TO_CREATE_THREADS:
         "The program forbids the threads that the library would need.",
         "This library needs none; report it if you see this.";
@@ -187,20 +202,22 @@ codes! {
         "No slot event happened.",
         "Nothing to do: slots do not come and go.";
     ObjectHandleInvalid = CKR_OBJECT_HANDLE_INVALID:
-        "There is no such object, or not for you: deleted meanwhile, or private and its owner is not logged in.",
-        "Log in and search it again.";
+        "There is no such object, or you cannot access it: it was deleted, or it is private and its owner is not \
+         logged in.",
+        "Log in and search for it again.";
     OperationActive = CKR_OPERATION_ACTIVE:
         "An operation of this kind is running in the session.",
         "Finish it, cancel it (C_SessionCancel, or an Init with NULL), or use another session.";
     OperationNotInitialized = CKR_OPERATION_NOT_INITIALIZED:
         "No operation is running: there was no Init, or an error ended it.",
-        "Begin with the Init function again; do not go on after an error.";
+        "Call the Init function again; do not continue an operation after an error.";
     ParameterSetNotSupported = CKR_PARAMETER_SET_NOT_SUPPORTED:
-        "The parameter set is none of the algorithm's.",
+        "The parameter set does not belong to the algorithm.",
         "CKA_PARAMETER_SET is a CKP_ number of the key's own type, for example CKP_ML_DSA_65.";
     Pending = CKR_PENDING:
-        "The change is kept on this host, and the cluster's majority did not confirm it in time.",
-        "Do not repeat it: it is sent when the cluster answers again. `strongroom cluster status` counts what is pending.";
+        "The change is stored on this host, but the cluster's majority did not confirm it in time.",
+        "Do not repeat it: it is sent when the cluster is reachable again. `strongroom cluster status` counts the \
+         pending changes.";
     PinExpired = CKR_PIN_EXPIRED:
         "The PIN is too old.",
         "Set a new one: `strongroom user change-password`.";
@@ -215,19 +232,20 @@ codes! {
         "`strongroom cluster info` shows the bounds; min_pin_length in the configuration sets the lower one.";
     PinLocked = CKR_PIN_LOCKED:
         "The user is locked, by too many wrong passwords or by an officer: in every process and across restarts.",
-        "An officer ends the lock: `strongroom user unlock NAME`, or with a new password: `strongroom user set-password NAME`.";
+        "An officer can unlock the user with `strongroom user unlock NAME`, or by setting a new password: \
+         `strongroom user set-password NAME`.";
     PublicKeyInvalid = CKR_PUBLIC_KEY_INVALID:
-        "The public key is no point of its curve, or no usable key.",
-        "Ask its sender again: do not use it.";
+        "The public key is not a point on its curve, or is otherwise unusable.",
+        "Do not use it; ask its sender for the key again.";
     RandomNoRng = CKR_RANDOM_NO_RNG:
         "There is no random generator.",
-        "Never seen here; report it.";
+        "This library never returns this code; report it if you see it.";
     RandomSeedNotSupported = CKR_RANDOM_SEED_NOT_SUPPORTED:
         "The generator takes no seed.",
         "Harmless: it seeds itself from the operating system.";
     SavedStateInvalid = CKR_SAVED_STATE_INVALID:
-        "The saved operation state is none, or of another version, token or login.",
-        "Save it anew with C_GetOperationState.";
+        "The saved operation state is invalid, or is from another version, token or login.",
+        "Save it again with C_GetOperationState.";
     SessionAsyncNotSupported = CKR_SESSION_ASYNC_NOT_SUPPORTED:
         "Asynchronous sessions are not built in.",
         "Leave CKF_ASYNC_SESSION away.";
@@ -241,11 +259,11 @@ codes! {
         "Sessions are open, so the token cannot be initialised.",
         "Close all sessions of this slot in this program.";
     SessionHandleInvalid = CKR_SESSION_HANDLE_INVALID:
-        "There is no such session: closed, or of another process or before C_Finalize.",
+        "There is no such session: it was closed, belongs to another process, or was opened before C_Finalize.",
         "Open one with C_OpenSession.";
     SessionParallelNotSupported = CKR_SESSION_PARALLEL_NOT_SUPPORTED:
         "CKF_SERIAL_SESSION was not given.",
-        "Always set it: the standard keeps it for old times' sake.";
+        "Always set it: the standard requires it for backward compatibility.";
     SessionReadOnly = CKR_SESSION_READ_ONLY:
         "The session may not write.",
         "Open it with CKF_RW_SESSION.";
@@ -253,38 +271,44 @@ codes! {
         "An officer cannot log in while read-only sessions are open.",
         "Close them, or open them read-write.";
     SessionReadWriteSoExists = CKR_SESSION_READ_WRITE_SO_EXISTS:
-        "No read-only session opens while an officer is logged in.",
+        "A read-only session cannot be opened while an officer is logged in.",
         "Open it with CKF_RW_SESSION, or log the officer out.";
     SignatureInvalid = CKR_SIGNATURE_INVALID:
-        "The signature does not fit data and key.",
-        "Check mechanism, hash and salt length; else take it for forged.";
+        "The signature does not match the data and the key.",
+        "Check the mechanism, hash and salt length. If they are correct, treat the signature as forged.";
     SignatureLenRange = CKR_SIGNATURE_LEN_RANGE:
         "The signature has the wrong length for the key.",
-        "ECDSA signatures are r and s one after the other here; `strongroom crypto verify --signature-format der` takes one in DER.";
+        "PKCS#11 ECDSA signatures are r and s concatenated; `strongroom crypto verify --signature-format der` \
+         accepts one in DER.";
     SlotIdInvalid = CKR_SLOT_ID_INVALID:
-        "There is no slot of this number.",
+        "There is no slot with this number.",
         "`strongroom slot list` shows them; the configuration numbers them (id = 0).";
     StateUnsaveable = CKR_STATE_UNSAVEABLE:
         "This operation's state cannot be saved.",
-        "Digests and signatures that hash first can; others must be begun anew.";
+        "Only digests and signatures that hash first can be saved; other operations must be restarted.";
     TemplateIncomplete = CKR_TEMPLATE_INCOMPLETE:
         "The template lacks an attribute that this kind of object needs.",
         "The log names it; CKA_CLASS, CKA_KEY_TYPE, CKA_EC_PARAMS and CKA_MODULUS_BITS are the usual ones.";
     TemplateInconsistent = CKR_TEMPLATE_INCONSISTENT:
-        "The template holds attributes that contradict each other, the kind of object, or a rule against attacks.",
-        "The log names them and the rule's switch; take out what the class does not have, and make one key for each use.";
+        "The template has attributes that conflict with each other, with the kind of object, or with a key \
+         protection rule.",
+        "The log names them and the rule's switch; remove attributes that the class does not have, and create a \
+         separate key for each use.";
     TokenNotPresent = CKR_TOKEN_NOT_PRESENT:
-        "The slot has no token now: its service does not answer.",
+        "The slot has no token now: its service is unreachable.",
         "`strongroom doctor` says what is wrong with the service. A slot whose token is in a file always has one.";
     TokenNotRecognized = CKR_TOKEN_NOT_RECOGNIZED:
-        "There is no token yet, or its file cannot be opened: the seal key is missing, unreadable or another one's.",
-        "New: `strongroom cluster activate`. Else `strongroom doctor` says what is wrong with file and seal key.";
+        "There is no token yet, or its file cannot be opened: the seal key is missing, unreadable or belongs to \
+         another token.",
+        "For a new token, run `strongroom cluster activate`. Otherwise `strongroom doctor` says what is wrong \
+         with the file and the seal key.";
     TokenWriteProtected = CKR_TOKEN_WRITE_PROTECTED:
-        "The token's file or folder cannot be written by this user, or this host is cut off from its cluster.",
-        "Give the program's user write access to both, or see `strongroom cluster status`; reading and signing work without.";
+        "The token's file or directory cannot be written by this user, or this host is cut off from its cluster.",
+        "Give the program's user write access to both, or see `strongroom cluster status`; reading and signing \
+         work without write access.";
     UnwrappingKeyHandleInvalid = CKR_UNWRAPPING_KEY_HANDLE_INVALID:
-        "There is no such unwrapping key, or not for you.",
-        "Log in and search it again.";
+        "There is no such unwrapping key, or you cannot access it.",
+        "Log in and search for it again.";
     UnwrappingKeySizeRange = CKR_UNWRAPPING_KEY_SIZE_RANGE:
         "The unwrapping key's size does not fit the mechanism.",
         "`strongroom mechanism info NAME` shows the sizes.";
@@ -293,31 +317,33 @@ codes! {
         "`strongroom mechanism info NAME` shows which types do.";
     UserAlreadyLoggedIn = CKR_USER_ALREADY_LOGGED_IN:
         "Someone of this role is logged in already: a login counts for all sessions of a process.",
-        "Go on, or log out first.";
+        "Continue with the existing login, or log out first.";
     UserAnotherAlreadyLoggedIn = CKR_USER_ANOTHER_ALREADY_LOGGED_IN:
-        "The other role is logged in: officer and user exclude each other in a process.",
+        "The other role is logged in: an officer and a user cannot both be logged in within one process.",
         "Log out first.";
     UserNotLoggedIn = CKR_USER_NOT_LOGGED_IN:
-        "Nobody is logged in, or not who may do this: users own and use keys, officers manage users.",
-        "Log in with the right role; a deleted user's login is over.";
+        "Nobody is logged in, or the login has the wrong role: users own and use keys, officers manage users.",
+        "Log in with the right role; a login ends when its user is deleted.";
     UserPinNotInitialized = CKR_USER_PIN_NOT_INITIALIZED:
         "The slot's default user does not exist yet.",
-        "An officer makes that user: `strongroom user create user`, or C_InitPIN. Others log in as `name:password`.";
+        "An officer must create that user, with `strongroom user create user` or C_InitPIN. Other users log in as \
+         `name:password`.";
     UserTooManyTypes = CKR_USER_TOO_MANY_TYPES:
-        "More different users at once than allowed.",
-        "One login for a process and slot: log out first.";
+        "Too many different users are logged in at once.",
+        "A process can have one login per slot: log out first.";
     UserTypeInvalid = CKR_USER_TYPE_INVALID:
         "The user type is none of CKU_SO, CKU_USER and CKU_CONTEXT_SPECIFIC.",
         "Use CKU_USER for crypto users, CKU_SO for officers.";
     WrappedKeyInvalid = CKR_WRAPPED_KEY_INVALID:
-        "The wrapped key does not open or is no such key: another wrapping key or mechanism, or it was altered.",
+        "The wrapped key cannot be decrypted or is not of the expected type: the wrapping key or mechanism is \
+         wrong, or the wrapped key was altered.",
         "Check wrapping key, mechanism, parameters, and CKA_KEY_TYPE of the template.";
     WrappedKeyLenRange = CKR_WRAPPED_KEY_LEN_RANGE:
         "The wrapped key's length is impossible for the mechanism.",
         "Check that all of it arrived and that nothing encoded it.";
     WrappingKeyHandleInvalid = CKR_WRAPPING_KEY_HANDLE_INVALID:
-        "There is no such wrapping key, or not for you.",
-        "Log in and search it again.";
+        "There is no such wrapping key, or you cannot access it.",
+        "Log in and search for it again.";
     WrappingKeySizeRange = CKR_WRAPPING_KEY_SIZE_RANGE:
         "The wrapping key's size does not fit the mechanism, or it is weaker than the key that it is to wrap.",
         "`strongroom mechanism info NAME` shows the sizes; wrap under a key as strong as the other (SP 800-57).";

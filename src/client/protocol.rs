@@ -29,7 +29,7 @@ pub fn check(answered: u8) -> std::result::Result<(), &'static str> {
     match answered {
         VERSION => Ok(()),
         _ if NEWER.contains(&answered) => Err("it is newer than this library, which must be updated"),
-        _ => Err("it is no service of Strongroom"),
+        _ => Err("it is not a Strongroom service"),
     }
 }
 

@@ -14,7 +14,7 @@ pub fn split(secret: &Secret, threshold: usize, shares: usize) -> Result<Vec<Sec
     let shares = Gf256::split_array(threshold, shares, &secret[..], UnwrapErr(SysRng));
     shares
         .map(|shares| shares.into_iter().map(Secret::from).collect())
-        .map_err(|e| Error::GeneralError.because(format_args!("a secret cannot be shared: {e}")))
+        .map_err(|e| Error::GeneralError.because(format_args!("cannot split the secret into shares: {e}")))
 }
 
 /// Recovers the secret from at least `threshold` shares; fewer yield a wrong value. Returns `EncryptedDataInvalid` for

@@ -260,7 +260,7 @@ impl SealConfig {
     pub fn credential(name: &str) -> Checked<SealConfig> {
         let plain = |c: char| matches!(c, ' '..='~') && !matches!(c, '/' | ':');
         if !(1..=255).contains(&name.len()) || [".", ".."].contains(&name) || !name.chars().all(plain) {
-            return Err(format!("{name:?} is no name of a credential"));
+            return Err(format!("{name:?} is not a valid credential name"));
         }
         let folder = variable("CREDENTIALS_DIRECTORY").map(PathBuf::from);
         Ok(SealConfig::Credential { name: name.to_owned(), folder })
@@ -306,7 +306,7 @@ impl Config {
             Error::ArgumentsBad.because(text)
         };
         let bytes = read_small(path).map_err(|e| wrong(&e))?;
-        let text = text(&bytes).map_err(|line| wrong(&format!("line {line} is no text in UTF-8")))?;
+        let text = text(&bytes).map_err(|line| wrong(&format!("line {line} is not valid UTF-8")))?;
         let folder = path.parent().unwrap_or(Path::new("."));
         File::parse(&text).and_then(|file| Config::from_file(file, folder)).map_err(|e| wrong(&e))
     }

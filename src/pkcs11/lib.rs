@@ -49,7 +49,7 @@ fn answer(name: &str, work: impl FnOnce() -> Result<()>) -> CK_RV {
         Err(panic) => {
             // The panic's value is not dropped: its destructor could panic again.
             std::mem::forget(panic);
-            log::error!("{name} panicked; this is a defect of Strongroom");
+            log::error!("{name} panicked; this is a bug in Strongroom");
             CKR_GENERAL_ERROR
         }
     }

@@ -94,7 +94,7 @@ pub fn start(slot: &SlotConfig) {
         Ok(()) => threads.all.push(thread),
         Err(error) => {
             threads.resting.push(thread.token);
-            log::warn!("cluster: no thread for slot {}: {error}", slot.id);
+            log::warn!("cluster: no thread could be started for slot {}: {error}", slot.id);
         }
     }
 }
@@ -106,7 +106,7 @@ pub fn stop() {
     let until = Instant::now() + PATIENCE;
     for thread in threads {
         if !thread.wait_for(until, |state| state.ended) {
-            log::warn!("cluster: the thread of {} ends later", thread.token.path().display());
+            log::warn!("cluster: the replication thread of {} has not stopped yet, and will exit later", thread.token.path().display());
             continue;
         }
         // The thread sets `ended` last, so the join returns immediately.
@@ -144,7 +144,7 @@ fn guarded<T>(work: impl FnOnce() -> Result<T>) -> Option<T> {
         Err(panic) => {
             // Dropping the panic's value could panic again.
             std::mem::forget(panic);
-            log::error!("cluster: the background thread panicked; this is a defect of Strongroom");
+            log::error!("cluster: the background thread panicked; this is a bug in Strongroom");
             None
         }
     }
@@ -196,7 +196,7 @@ impl Thread {
         drop(strongroom_base::descriptors::of_parent());
         // This thread keeps its store, so the new one opens another.
         if let Err(error) = self.spawn(Thread::close) {
-            log::warn!("cluster: no thread for {}: {error}", self.token.path().display());
+            log::warn!("cluster: no thread could be started for {}: {error}", self.token.path().display());
         }
         loop {
             std::thread::park();

@@ -57,8 +57,8 @@ impl ThisHost<'_> {
             self.send_what_lacks(&seen)?;
         } else if self.member.store.summary()?.1 > beside + count + self.member.store.pending()? {
             // Somebody deleted records in etcd while no host was connected.
-            self.report.notice("etcd lacks records that it had: everything is compared".into());
-            self.read_again_because("etcd lacks records that it had");
+            self.report.notice("etcd has lost records: comparing all records".into());
+            self.read_again_because("etcd has lost records");
         }
         self.save(Position { engine: header.cluster_id, revision: header.revision })?;
         Ok(())
@@ -74,9 +74,9 @@ impl ThisHost<'_> {
         match &self.etcd.newest {
             Some(etcd_state) if why.is_none() && !etcd_state.holds(engine).await? => {
                 self.report.notice(
-                    "etcd is not as it was (put back, or long compacted): everything is compared".into(),
+                    "etcd's history has changed (restored, or compacted long ago): comparing all records".into(),
                 );
-                Ok(Some("etcd is not as it was"))
+                Ok(Some("etcd's history has changed"))
             }
             _ => Ok(why),
         }

@@ -40,7 +40,7 @@ impl CommitWatch {
     pub fn new(path: &Path) -> CommitWatch {
         let watch = Watch::new(path).inspect_err(|error| {
             log::warn!(
-                "cluster: no inotify ({error}): changes made here are looked for every second; raise \
+                "cluster: inotify is unavailable ({error}): polling for local changes every second; raise \
                  fs.inotify.max_user_instances or max_user_watches"
             );
         });

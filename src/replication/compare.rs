@@ -145,7 +145,7 @@ async fn look_again(
 fn look_at(own: &Membership<'_>, place: &[u8], there: Option<&KeyValue>) -> Result<Option<Finding>> {
     let Some(id) = own.places.id(place) else {
         let record = String::from_utf8_lossy(place).into_owned();
-        let difference = Difference::Refused("its name is none of ours".into());
+        let difference = Difference::Refused("its name is not a Strongroom key name".into());
         let found = there.map(|_| Finding::of(record, place, difference));
         return Ok(found);
     };
@@ -232,7 +232,7 @@ pub fn resync(
     };
     let done: Asked<u64> = on_this_thread(async {
         let mut engine = Engine::connect(config).await?;
-        host.read_again_because("`strongroom cluster resync` does it");
+        host.read_again_because("requested by `strongroom cluster resync`");
         host.catch_up(&mut engine, watch).await?;
         let lacking = host.member.store.outbox_mark()?;
         while host.send(&mut engine).await? && host.member.store.pending_of(lacking)? > 0 {}

@@ -54,7 +54,7 @@ pub fn ready<'a>(
             },
         }
         if Instant::now() >= until {
-            return Err(refused("whoever keeps this token in step did not reach etcd in time"));
+            return Err(refused("the process that replicates this token did not reach etcd in time"));
         }
         std::thread::sleep(LOOK);
     }
@@ -174,7 +174,7 @@ impl<'a> Own<'a> {
             None => (None, Canary::around(runtime)?),
         };
         let engine = runtime.block_on(async {
-            let late = || Fault::CutOff("not reached, and all that is new read, in time".into());
+            let late = || Fault::CutOff("timed out while connecting and reading the latest changes".into());
             let reached = timeout_at(until.into(), reach(&mut host, engine, cluster)).await;
             reached.unwrap_or_else(|_| Err(late().into()))
         });

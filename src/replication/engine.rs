@@ -132,7 +132,7 @@ impl Engine {
         match answer {
             Ok(answer) => {
                 let token =
-                    answer.token.parse().map_err(|_| Fault::Refused("a token that is none".into()))?;
+                    answer.token.parse().map_err(|_| Fault::Refused("an invalid authentication token".into()))?;
                 self.token = Some(token);
                 Ok(())
             }

@@ -99,7 +99,7 @@ fn go_through_file(host: &ThisHost<'_>, mark: Mark, found: bool) -> Result<Step>
         None if found => Ok(Step::file()),
         None => {
             let present = host.member.store.ring().present();
-            log::info!("cluster: all records of this file are of epoch {present}");
+            log::info!("cluster: all records in this file now belong to epoch {present}");
             Step::engine(host, TURN * members_before(&host.member)?)
         }
     }
@@ -160,7 +160,7 @@ fn end_earlier(host: &mut ThisHost<'_>) -> Result<Step> {
     host.member.store.refresh()?;
     host.etcd.history.outdate(host.etcd.position.revision);
     let present = host.member.store.ring().present();
-    log::info!("cluster: everything is of epoch {present}; what came before is closed");
+    log::info!("cluster: all records now belong to epoch {present}; earlier epochs are closed");
     Ok(Step::Done)
 }
 
@@ -205,6 +205,6 @@ pub fn rotate(
                 Err(there) => host.note_there(&key, new.row.record.header.id, there),
             }
         }
-        Err(Stop::Host(Error::FunctionFailed.because("others begin epochs all the time")))
+        Err(Stop::Host(Error::FunctionFailed.because("other members keep starting new epochs")))
     })?
 }

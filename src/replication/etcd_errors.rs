@@ -26,8 +26,8 @@ impl std::fmt::Display for Fault {
         match self {
             Fault::CutOff(why) => write!(f, "etcd cannot be reached: {why}"),
             Fault::Refused(why) | Fault::Unfit(why) => write!(f, "etcd refuses: {why}"),
-            Fault::TooMuch => write!(f, "etcd's answer is too long"),
-            Fault::Compacted => write!(f, "etcd no longer has the changes since the last look"),
+            Fault::TooMuch => write!(f, "etcd's response is too long"),
+            Fault::Compacted => write!(f, "etcd no longer has the changes since the last read"),
         }
     }
 }

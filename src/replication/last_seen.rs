@@ -172,7 +172,8 @@ impl LastSeen {
         let name = heard.name;
         (!grows).then(|| {
             format!(
-                "{name}'s audit log ended at entry {}, and ends at another {} now: its file was put back, or altered",
+                "{name}'s audit log ended at entry {}, and now ends at a different entry {}: its file was rolled \
+                 back, or altered",
                 before.0, now.0
             )
         })
@@ -192,8 +193,8 @@ fn line(heard: &Heard<'_>, now: Standing, before: Standing, away: Option<u64>) -
         Standing::InStep if before == Standing::Unheard => format!("{name} appeared, and is in step"),
         Standing::InStep => format!("{name} is in step again{since}"),
         Standing::Behind => format!("{name} is behind{since}"),
-        Standing::Silent => format!("{name} went silent: no word of it for {} s", SILENT.as_secs()),
-        Standing::Unheard => format!("{name} says nothing any more that can be believed"),
+        Standing::Silent => format!("{name} went silent: no heartbeat for {} s", SILENT.as_secs()),
+        Standing::Unheard => format!("{name} no longer publishes a status that can be verified"),
         Standing::Differs => {
             let digest = heard.status.as_ref().map(|(_, status)| status.digest.as_str()).unwrap_or_default();
             format!(

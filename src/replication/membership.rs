@@ -24,7 +24,7 @@ impl<'a> Membership<'a> {
     /// or this host was removed from it.
     pub fn new(token: &'a Token, prefix: &str) -> Result<Membership<'a>> {
         let store = token.store()?;
-        let none = || Error::ActionProhibited.because("this token is no member of a cluster");
+        let none = || Error::ActionProhibited.because("this token is not a member of a cluster");
         if token.was_removed()? {
             return Err(Error::ActionProhibited.because("this host was removed from its cluster"));
         }

@@ -41,7 +41,7 @@ impl Place {
         match UNDER_WAY.fetch_add(1, Ordering::Relaxed) {
             0..MOST => Ok(place),
             _ => {
-                Err(io::Error::new(io::ErrorKind::TimedOut, "the system's look-up of names does not answer"))
+                Err(io::Error::new(io::ErrorKind::TimedOut, "the system's host name lookup timed out"))
             }
         }
     }

@@ -45,7 +45,7 @@ impl ThisHost<'_> {
             let Some(id) = id else {
                 // The deletion of an unrecognised key needs no report.
                 if value.is_some() {
-                    self.refuse(&key, &Refusal::Broken("no name of ours"), None);
+                    self.refuse(&key, &Refusal::Broken("not a Strongroom key name"), None);
                 }
                 continue;
             };
@@ -101,7 +101,7 @@ impl ThisHost<'_> {
         self.report.numbers.taken += taken;
         self.report.numbers.overruled += overruled.len() as u64;
         for id in overruled {
-            log::warn!("cluster: a change of {id} made here gave way to another member's");
+            log::warn!("cluster: a local change to {id} lost a conflict with another member's change");
         }
         self.etcd
             .known
@@ -134,7 +134,7 @@ impl ThisHost<'_> {
     fn look_again(&mut self) {
         self.etcd.skipped.clear();
         if std::mem::take(&mut self.etcd.later) {
-            self.read_again_because("something was of an epoch that was not known yet");
+            self.read_again_because("a record belonged to an epoch that was not known yet");
         }
     }
 
@@ -160,7 +160,7 @@ impl ThisHost<'_> {
         if let Some(number) = learned.new {
             self.member.store.refresh()?;
             let stale = self.member.store.stale()?;
-            log::info!("cluster: epoch {number} begins: {stale} records here are sealed anew");
+            log::info!("cluster: epoch {number} begins: re-encrypting {stale} local records");
             self.look_again();
         }
         self.etcd.missing_epoch = learned.missing;
@@ -195,7 +195,7 @@ impl ThisHost<'_> {
         if self.member.signers.insert(member.record.header.id, signs).is_none() {
             self.etcd.skipped.clear();
             if std::mem::take(&mut self.etcd.strangers) {
-                self.read_again_because("a member is new, and something by him may have been refused");
+                self.read_again_because("a member is new, and some of its records may have been refused");
             }
         }
     }

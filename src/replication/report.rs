@@ -126,7 +126,7 @@ impl Report {
         };
         *count += 1;
         if *count == NAMED + 1 {
-            log::warn!("cluster: more values were refused in this minute than are named here");
+            log::warn!("cluster: more values were refused in this minute than are logged here");
         }
         *count <= NAMED
     }
@@ -141,10 +141,10 @@ pub fn why_everything(
     revision: i64,
 ) -> Option<&'static str> {
     match () {
-        () if position.revision == 0 => Some("nothing was read yet"),
+        () if position.revision == 0 => Some("nothing has been read yet"),
         () if position.engine != engine => Some("it is another etcd"),
-        () if position.revision > revision => Some("etcd was put back to an older state"),
-        () if asked => Some("something was left out"),
+        () if position.revision > revision => Some("etcd was rolled back to an older state"),
+        () if asked => Some("some records were skipped"),
         () => None,
     }
 }

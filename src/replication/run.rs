@@ -56,7 +56,7 @@ pub trait Agent {
 /// Returns `ActionProhibited` if the token is not a member of a cluster. Returns `CantLock` if another agent is
 /// running, unless `standby` is set: then it waits for that agent to exit.
 pub fn run(token: &Token, config: &ClusterConfig, agent: &impl Agent, standby: bool) -> Result<()> {
-    let none = || Error::ActionProhibited.because("this token is no member of a cluster");
+    let none = || Error::ActionProhibited.because("this token is not a member of a cluster");
     token.member_id()?.ok_or_else(none)?;
     on_this_thread(async {
         let mut stopped = std::pin::pin!(agent.stopped());
@@ -78,7 +78,7 @@ async fn take_place(path: &Path, agent: &impl Agent, standby: bool) -> Result<(s
             break place;
         }
         let other = sync_lock::agent(path).unwrap_or_default();
-        let why = format!("another agent, process {other}, keeps this token in step");
+        let why = format!("another agent, process {other}, is already replicating this token");
         if !standby {
             return Err(Error::CantLock.because(why));
         }
@@ -94,7 +94,7 @@ async fn take_place(path: &Path, agent: &impl Agent, standby: bool) -> Result<(s
         }
         if since.elapsed() > SHOULD_BE_GONE && !std::mem::replace(&mut said, true) {
             let other = sync_lock::holder(path).unwrap_or_default();
-            agent.waits(&format!("waiting for process {other}, which does not make room"));
+            agent.waits(&format!("waiting for process {other}, which has not handed over"));
         }
         sleep(LOOK).await;
     }
@@ -276,7 +276,7 @@ impl<A: Agent> Work<'_, A> {
         status::publish(&mut self.host, engine, published, STATUS).await?;
         self.upkeep.check(&mut self.host, engine).await?;
         if let Some(request) = self.sync_lock.asked_to_read_again() {
-            self.host.read_again_because("`strongroom cluster resync` asked for it");
+            self.host.read_again_because("requested by `strongroom cluster resync`");
             self.read(engine).await?;
             self.sync_lock.has_read_again(&request);
             self.host.report.condition.resynced = request;

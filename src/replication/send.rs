@@ -153,7 +153,7 @@ impl ThisHost<'_> {
                 self.send_one(engine, whole).await?;
             }
             if self.member.store.is_pending(id)? {
-                return Err(Fault::Refused(format!("it does not take the record of member {id}")).into());
+                return Err(Fault::Refused(format!("it does not accept the record of member {id}")).into());
             }
         }
         Ok(())
@@ -180,13 +180,13 @@ impl ThisHost<'_> {
                 },
                 Err(Fault::Unfit(why)) => {
                     self.etcd.skipped.insert(id);
-                    self.report.notice(format!("etcd does not take record {id}: {why}"));
+                    self.report.notice(format!("etcd does not accept record {id}: {why}"));
                     return Ok(());
                 }
                 Err(fault) => return Err(fault.into()),
             }
         }
-        Err(Fault::CutOff(format!("record {id} is changed there all the time")).into())
+        Err(Fault::CutOff(format!("record {id} keeps changing in etcd")).into())
     }
 
     /// Resolves a conflict between a local record and the value in etcd. Returns true if the local record need not be

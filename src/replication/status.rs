@@ -70,7 +70,8 @@ pub async fn publish(
         && !before.is_in_log(&host.member.store)?
     {
         log::warn!(
-            "cluster: this host told the other members of entry {} of its audit log, which is not in it: its file was put back",
+            "cluster: this host reported entry {} of its audit log to the other members, but the log does not \
+             contain it: its file was rolled back",
             before.audit_entries
         );
     }

@@ -25,22 +25,23 @@ impl std::fmt::Display for Stop {
             Stop::Engine(fault) => write!(f, "{fault}"),
             Stop::Removed => write!(
                 f,
-                "this host was removed from the cluster: it serves on by itself, and nothing it writes reaches the others"
+                "this host was removed from the cluster: it continues to serve standalone, and nothing it writes \
+                 reaches the others"
             ),
             Stop::Stranger(names) => write!(
                 f,
-                "not known as a member by {names}: what this host writes is refused there; the agent of a member that \
-                 knows this host puts that right as soon as it runs"
+                "not known as a member by {names}: this host's writes are refused there; the agent of a member \
+                 that knows this host fixes that as soon as it runs"
             ),
             Stop::WrongEpoch(theirs, ours) => write!(
                 f,
-                "wrong epoch: the cluster is at epoch {theirs}, and its key did not come to this host, which has epoch \
-                 {ours}; an officer on another member runs `strongroom cluster rotate`"
+                "wrong epoch: the cluster is at epoch {theirs}, and its key did not reach this host, which has \
+                 epoch {ours}; an officer on another member must run `strongroom cluster rotate`"
             ),
             Stop::WrongCluster(endpoint) => write!(
                 f,
-                "wrong cluster: etcd at {endpoint} has no member of this token where the configuration says; if it takes \
-                 the place of one that was lost, `strongroom cluster resync` fills it"
+                "wrong cluster: etcd at {endpoint} has no member of this token at the configured location; if it \
+                 replaces an etcd that was lost, `strongroom cluster resync` repopulates it"
             ),
         }
     }

@@ -32,7 +32,7 @@ impl<'a> ThisHost<'a> {
         self.member.store.renew_reserve();
         self.etcd.left_out = self.member.store.local(LEFT_OUT)?.is_some_and(|row| row == [1]);
         if self.etcd.left_out {
-            self.read_again_because("something was left out that may be good by now");
+            self.read_again_because("records were skipped that may be valid now");
         }
         Ok(())
     }

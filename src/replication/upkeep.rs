@@ -33,7 +33,7 @@ impl Upkeep {
         let nearly_full = engine.status().await?.and_then(nearly_full);
         let status = host.member.places.status(host.member.signer.id);
         let keeps_past = keeps_past(engine, &status, host.report.numbers.engine).await?.then(|| {
-            "nobody compacts etcd's history: it grows until etcd is full, and what was destroyed stays in it".into()
+            "nobody compacts etcd's history: it grows until etcd is full, and destroyed objects stay in it".into()
         });
         let warnings: Vec<String> = [nearly_full, keeps_past].into_iter().flatten().collect();
         if warnings.len() > host.report.condition.etcd_warnings.len() {

@@ -48,10 +48,10 @@ impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Refusal::Broken(why) => write!(f, "{why}"),
-            Refusal::Stranger(id) => write!(f, "signed by {id}, who is no member of this cluster"),
+            Refusal::Stranger(id) => write!(f, "signed by {id}, who is not a member of this cluster"),
             Refusal::Removed(id) => write!(f, "signed by {id}, who was removed from this cluster"),
             Refusal::Newer => write!(f, "of a form that this version does not know"),
-            Refusal::Later(epoch) => write!(f, "of epoch {epoch}, whose key this host does not have"),
+            Refusal::Later(epoch) => write!(f, "from epoch {epoch}, whose key this host does not have"),
         }
     }
 }
@@ -249,7 +249,7 @@ fn unpack_signed(
     (key, signed): (&[u8], Option<bool>),
     value: &[u8],
 ) -> std::result::Result<Secret, Refusal> {
-    let (signer, signature, tail) = parts(value).ok_or(Refusal::Broken("too short to be ours"))?;
+    let (signer, signature, tail) = parts(value).ok_or(Refusal::Broken("too short to be a Strongroom value"))?;
     let is_signed = |public: &[u8; 32], says_epoch| {
         let statement = statement(store.token_id(), key, tail, says_epoch);
         signed == Some(says_epoch)
@@ -265,7 +265,7 @@ fn unpack_signed(
         let later = marked(tail).filter(|number| *number > store.ring().present());
         return Err(match later.filter(|_| public.is_some_and(|public| is_signed(public, true))) {
             Some(number) => Refusal::Later(number),
-            None => Refusal::Broken("altered, of an epoch that is over, or not of this cluster and place"),
+            None => Refusal::Broken("altered, from a closed epoch, or from another cluster or etcd key"),
         });
     };
     let public = public.ok_or(Refusal::Stranger(signer))?;
@@ -297,7 +297,7 @@ pub fn unpack_signed_record(
     let whole = whole.and_then(|(_, row)| RecordRow::decode(row)).ok_or(Refusal::Newer)?;
     let (kind, id) = (whole.record.header.kind, whole.record.header.id);
     if places.id(key) != Some(id) || (kind != Kind::Gone && places.of(kind, id) != key) {
-        return Err(Refusal::Broken("a record of another place"));
+        return Err(Refusal::Broken("a record that belongs under another etcd key"));
     }
     if !store.has_epoch_of(&whole.record.header) {
         let number = whole.record.header.epoch;

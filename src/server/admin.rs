@@ -71,7 +71,7 @@ fn answered(
         Err(Fault::Unknown(name)) => answer.fields(&[("unknown", &name)]),
         Err(Fault::TooLarge) => answer.fields(&[("error", &Error::HostMemory)]),
         Err(Fault::Nonsense) => {
-            return Err(io::Error::new(ErrorKind::InvalidData, "a request that makes no sense"));
+            return Err(io::Error::new(ErrorKind::InvalidData, "a malformed request"));
         }
     }
     Ok(answer.finish())

@@ -88,7 +88,7 @@ impl Clients {
             }
         };
         if users.is_none() {
-            log::warn!("{process} may not connect: its account {uid} is in no [[service.client]]");
+            log::warn!("{process} may not connect: its account {uid} is not listed in any [[service.client]]");
             self.present.lock().numbers(&Account::Unix(uid), &process).1.refused += 1;
         }
         Some(Caller::on_this_host(process, uid, users?))
@@ -111,7 +111,8 @@ impl Clients {
             .fold((0, 0), |(all, own), one| (all + 1, own + usize::from(one.caller.account == *account)));
         if all >= self.most || own >= self.share && !is_of_the_house {
             log::warn!(
-                "{process} was turned away: there are {all} connections already, and {own} of them are its account's"
+                "{process} was rejected: there are {all} connections already, and {own} of them belong to its \
+                 account"
             );
             present.numbers(account, process).1.refused += 1;
             return None;

@@ -70,7 +70,7 @@ impl Admission {
             false => Err(ErrorKind::OutOfMemory.into()),
         };
         if let Err(error) = spawned {
-            log::warn!("a connection was closed, because there is no thread for it: {error}");
+            log::warn!("a connection was closed, because no thread could be started for it: {error}");
         }
     }
 }

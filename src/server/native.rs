@@ -134,7 +134,7 @@ fn answer_all(
         let (name, code) = match done {
             Ok(done) => done,
             Err(Error::HostMemory) => ("", responses.refuse(Error::HostMemory)),
-            Err(_) => return Err(io::Error::new(ErrorKind::InvalidData, "a request that makes no sense")),
+            Err(_) => return Err(io::Error::new(ErrorKind::InvalidData, "a malformed request")),
         };
         client.counts().answered(name, code);
         responses.end();

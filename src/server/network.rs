@@ -50,7 +50,7 @@ pub fn listen(address: SocketAddr) -> std::result::Result<TcpListener, Problem> 
         let is_walled = error.raw_os_error() == Some(libc::EAFNOSUPPORT);
         let failure =
             Problem::new(format!("The service cannot listen at {address}: {error}.")).next(match is_walled {
-                true => "give its unit a network, as examples/hosts/README.md shows.",
+                true => "give its unit network access, as examples/hosts/README.md shows.",
                 false => "name another address with `listen` in [service], or with --listen.",
             });
         bind_failure(failure, &error)
@@ -154,7 +154,7 @@ async fn read_enrolment(tls: &mut TlsStream<&mut Wire>) -> io::Result<(Code, Pub
     }
     tls.write_u8(FIRST).await?;
     tls.flush().await?;
-    let unwanted = || io::Error::other("it has no certificate, and asks for none");
+    let unwanted = || io::Error::other("it has no certificate, and did not request enrolment");
     let length = usize::try_from(tls.read_u32_le().await?).ok().filter(|length| *length <= LONGEST);
     let mut request = vec![0; length.ok_or_else(unwanted)?];
     tls.read_exact(&mut request).await?;

@@ -109,7 +109,7 @@ impl Present {
         }
         let all = self.listed;
         log::warn!(
-            "a connection from {source} was closed: {all} are not authenticated, {count} of them its own"
+            "a connection from {source} was closed: {all} are not authenticated, {count} of them from this source"
         );
         self.remove(source, serial).inspect(|place| place.evicted.notify_one());
         GRACE_PERIOD

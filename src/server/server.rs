@@ -209,7 +209,7 @@ impl Server {
                 names.insert(client.users.clone(), token.users_of(client).ok());
             }
             let why = if !known.contains(&client.id) || client.has_expired() {
-                "it is no client of this host any more"
+                "it is no longer a client of this host"
             } else if names[&client.users].as_ref().is_some_and(|now| *now != caller.users) {
                 // A connection's allowlist holds user names, which another user could take over. The client reconnects
                 // automatically.
@@ -218,7 +218,7 @@ impl Server {
                 continue;
             };
             if socket.shutdown(Shutdown::Both).is_ok() {
-                log::warn!("{} was hung up on: {why}", caller.process);
+                log::warn!("{} was disconnected: {why}", caller.process);
             }
         }
         // Ends the logins of users who were locked or logged out, also in programs that are idle.

@@ -17,7 +17,7 @@ const REJECTION_PERIOD: Duration = Duration::from_secs(1);
 /// Returns the listening sockets that systemd passed to this process.
 pub fn of_systemd() -> Result<Vec<UnixListener>, Problem> {
     crate::listeners().map_err(|number| {
-        Problem::new(format!("Socket {number} of systemd is no Unix socket that takes connections."))
+        Problem::new(format!("Socket {number} from systemd is not a listening Unix socket."))
             .next("give each ListenStream= in strongroom-serve.socket the path of a socket.")
     })
 }
@@ -42,8 +42,8 @@ pub fn reject_clients(sockets: &[UnixListener]) {
 pub fn new(config: &ServiceConfig) -> Result<UnixListener, Problem> {
     let path = &config.socket;
     let failed = |error: std::io::Error| {
-        Problem::new(format!("The socket {} cannot be made: {error}.", path.display()))
-            .next("name one in a folder of your own with --socket.")
+        Problem::new(format!("The socket {} cannot be created: {error}.", path.display()))
+            .next("use --socket to choose a path in a directory that you own.")
     };
     remove_old(path)?;
     if let Some(folder) = path.parent() {

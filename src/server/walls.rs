@@ -30,15 +30,15 @@ impl Breach {
     /// Returns advice on how to fix the problem.
     pub fn mend(&self) -> String {
         match &self.who {
-            Who::Everybody => "everybody may connect: name the accounts that may in [[service.client]], or give the \
-                               socket mode 0660 and a group of its own; or give the folder mode 0700"
+            Who::Everybody => "everybody may connect: list the allowed accounts in [[service.client]], or give the socket mode 0660 \
+             and a group of its own; or give the directory mode 0700"
                 .to_owned(),
             // systemd does not change the group of an open socket when an update changes the unit.
-            Who::WholeGroup => "`systemctl restart strongroom-serve.socket` if its unit has another group by now \
-                   (SocketGroup=strongroom-clients), and restart the programs that connect; or give the folder mode \
-                   0700"
+            Who::WholeGroup => "`systemctl restart strongroom-serve.socket` if its unit now has another group \
+             (SocketGroup=strongroom-clients), and restart the programs that connect; or give the directory mode \
+             0700"
                 .to_owned(),
-            Who::Accounts(commands) => format!("{}, and restart what runs as them", commands.join(", ")),
+            Who::Accounts(commands) => format!("{}, and restart the programs that run as those accounts", commands.join(", ")),
         }
     }
 }

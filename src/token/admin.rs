@@ -172,7 +172,7 @@ fn alone(token: &Token) -> Result<File> {
     let _ = make_file(&path, mode, Some(token.path()));
     let file = OpenOptions::new().write(true).open(&path);
     file.or_else(|_| File::open(&path)).and_then(|file| file.lock().map(|()| file)).map_err(|error| {
-        let why = "imports need a folder that this user can write to";
+        let why = "imports need a directory that this user can write to";
         Error::TokenWriteProtected.because(format_args!("{}: {error}; {why}", path.display()))
     })
 }

@@ -136,8 +136,8 @@ impl Account {
         if self.token()?.user(&self.user)?.is_none() {
             let user = &self.user;
             return self.stay_out(&format!(
-                "there is no such user any more. Bring {user} back (`strongroom backup restore FILE --only-user {user}`); \
-                 or, after a rename, put the new name into [[kms.user]] and restart this service"
+                "there is no such user any more. Restore {user} (`strongroom backup restore FILE --only-user \
+                 {user}`); or, after a rename, put the new name into [[kms.user]] and restart this service"
             ));
         }
         let password = match self.password() {

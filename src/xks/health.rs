@@ -58,7 +58,7 @@ fn of_standing(standing: Standing) -> &'static str {
 pub fn describe(account: &Account) -> Json {
     let works = check(account);
     if let Err(error) = works {
-        log::warn!("the token does not work for {}: {}", account.user, error.cause());
+        log::warn!("the token's health check failed for {}: {}", account.user, error.cause());
     }
     let hosts = account.token().map(|token| hosts(token, works.is_ok())).unwrap_or_default();
     let model = concat!("Strongroom ", env!("CARGO_PKG_VERSION"));

@@ -122,7 +122,7 @@ impl Proxy {
     pub async fn listen(self: Arc<Self>, listener: std::net::TcpListener, room: Arc<Semaphore>) {
         let listener = match TcpListener::from_std(listener) {
             Ok(listener) => listener,
-            Err(error) => return log::error!("a thread cannot answer KMS: {error}"),
+            Err(error) => return log::error!("a thread cannot serve KMS requests: {error}"),
         };
         loop {
             let Ok(place) = Arc::clone(&room).acquire_owned().await else { return };

@@ -104,7 +104,7 @@ impl View {
             let name = string(values.first());
             match serde_json::from_str(&string(values.get(1))) {
                 Ok(settings) => stores.push(Store { name, settings, object }),
-                Err(error) => log::warn!("the settings of the key store {name} make no sense: {error}"),
+                Err(error) => log::warn!("the settings of the key store {name} are invalid: {error}"),
             }
         }
         stores.sort_by(|one, other| one.name.cmp(&other.name));
@@ -249,7 +249,7 @@ impl View {
         match found[..] {
             [key] => Ok(key),
             [] => Err(Problem::new(format!("There is no secret key {name}."))
-                .next("`strongroom key list` shows what there is.")),
+                .next("`strongroom key list` shows the available keys.")),
             _ => Err(Problem::new(format!("{} keys are called {name}.", found.len()))
                 .next("name one by its id: `strongroom key list`.")),
         }

@@ -131,10 +131,10 @@ impl Tls {
                 match self.files.acceptor() {
                     Ok(acceptor) => {
                         current.acceptor = acceptor;
-                        log::info!("the changed certificate files are in use");
+                        log::info!("the updated certificate files are now in use");
                     }
                     Err(failure) => {
-                        log::warn!("the certificate before stays in use: {}", failure.to_line(&[]))
+                        log::warn!("the previous certificate stays in use: {}", failure.to_line(&[]))
                     }
                 }
             }

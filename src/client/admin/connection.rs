@@ -117,13 +117,13 @@ impl Connection {
         let request = frame::end(request.finish()).filter(|request| request.len() <= self.most);
         let Some(request) = request else {
             let most = self.most >> 20;
-            let why = format!("the service at {} takes {most} MiB at once (request_mib)", self.place);
+            let why = format!("the service at {} accepts at most {most} MiB per request (request_mib)", self.place);
             return Err(Error::DataLenRange.because(why));
         };
         let mut incoming = self.incoming.borrow_mut();
         let answer = self.exchange(&mut incoming, &request).map_err(|error| {
             self.is_over.set(true);
-            Error::DeviceRemoved.because(format_args!("the service at {} ended: {error}", self.place))
+            Error::DeviceRemoved.because(format_args!("the connection to the service at {} was lost: {error}", self.place))
         })?;
         let answer = answer.map(|answer| read(answer, self.room_for));
         incoming.forget();

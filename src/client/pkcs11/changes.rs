@@ -70,7 +70,7 @@ impl Slot {
         let request = request_with(Function::CatchUp, vec![self.config.theirs], &marks);
         let is_behind = !marks.is_empty() && self.ask(To::Application(application), &request)? == CKR_PENDING;
         if is_behind {
-            log::warn!("{} does not get what this program changed at other hosts", self.config.service[host]);
+            log::warn!("{} has not received the changes that this program made on other hosts", self.config.service[host]);
         }
         if is_behind && self.hosts.has_other(host) {
             self.hosts.give_up(application, begun.elapsed());

@@ -331,7 +331,7 @@ impl Service {
         };
         // Log here: a program that first checks for tokens never makes a call that would log the failure.
         match error.kind() {
-            io::ErrorKind::Other => log::warn!("the service at {place} is not believed: {error}"),
+            io::ErrorKind::Other => log::warn!("the service at {place} is not trusted: {error}"),
             _ if was_told => {}
             _ => log::warn!("no service answers at {place}: {error}"),
         }
@@ -407,7 +407,7 @@ impl Service {
         let changed = line.answers(count, take).map_err(|error| {
             self.lose(number);
             let lost =
-                Error::DeviceRemoved.because(format!("the service at {} ended: {error}", self.address));
+                Error::DeviceRemoved.because(format!("the connection to the service at {} was lost: {error}", self.address));
             // A retry would get the same malformed response.
             if error.kind() == io::ErrorKind::Other {
                 return Missed::Refused(lost);

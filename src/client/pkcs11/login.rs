@@ -352,5 +352,5 @@ fn shows_no_login(session_info: &Response<'_>) -> bool {
     )
 }
 
-const LOGIN_LOST: &str = "the login has ended: by an officer or its time limit, or because the user got new keys, or was locked \
-    or deleted; log in again, or restart the program";
+const LOGIN_LOST: &str = "the login has ended: an officer ended it, it expired, or the user got new keys, was locked or was deleted; log \
+ in again, or restart the program";

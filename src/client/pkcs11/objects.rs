@@ -285,7 +285,7 @@ impl Slot {
         })?;
         for ((handle, message), code) in batch.iter().zip(&codes) {
             if *code != CKR_OK {
-                log::warn!("the service does not restore session object {handle}: {}", Error::of(*code));
+                log::warn!("the service could not restore session object {handle}: {}", Error::of(*code));
                 locked(&self.state).objects.has_refused = true;
                 continue;
             }

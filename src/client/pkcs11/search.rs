@@ -84,7 +84,7 @@ impl Slot {
         let list = || response.output().filter(|(address, _)| *address >= SCRATCH);
         let count = list().map(|(_, bytes)| bytes.len() / 8).sum();
         if found.len() + count > MAX_RESULTS {
-            return Err(Error::DeviceRemoved.because("the service finds more objects than there can be"));
+            return Err(Error::DeviceRemoved.because("the service returned an impossible number of search results"));
         }
         if count > FIRST_BATCH {
             (self.room_for)(8 * (found.len() + count))?;

@@ -114,7 +114,7 @@ impl Watch {
             Place::Socket(path) => !socket_hangs(path, timeout),
             Place::Host(host, address) => is_worth_waiting_for(host, *address, timeout),
         };
-        let hangs = "it hangs: nothing came, and it does not answer others either";
+        let hangs = "it hangs: no response arrived, and it does not respond to other connections either";
         if is_alive { Ok(()) } else { Err(Error::new(ErrorKind::TimedOut, hangs)) }
     }
 }

@@ -53,7 +53,7 @@ impl Identity {
     /// Reads an identity file. Errors have the kind `InvalidInput`, and name the file.
     pub fn read(path: &Path) -> Result<Identity> {
         let read = std::fs::read(path).and_then(|text| {
-            Identity::parse(&text).ok_or_else(|| Error::other("it is not as `strongroom enroll` wrote it"))
+            Identity::parse(&text).ok_or_else(|| Error::other("it is not in the format that `strongroom enroll` writes"))
         });
         read.map_err(|error| Error::new(ErrorKind::InvalidInput, format!("{}: {error}", path.display())))
     }
@@ -103,7 +103,7 @@ pub(crate) fn new_key() -> Result<(Vec<u8>, PublicKey)> {
         [0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20];
     let mut key = [&BEFORE_SEED[..], &[0; 32]].concat();
     let filled = tls::provider().secure_random.fill(&mut key[BEFORE_SEED.len()..]);
-    filled.map_err(|_| Error::other("the system gives no random numbers"))?;
+    filled.map_err(|_| Error::other("the system's random number generator failed"))?;
     let identity = Identity { key, certificate: Vec::new(), hosts: Vec::new() };
     let public = identity.signing_key()?.public_key().and_then(|info| tls::key_in(&info));
     Ok((identity.key, public.ok_or(ErrorKind::InvalidData)?))

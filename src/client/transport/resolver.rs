@@ -151,7 +151,7 @@ pub(crate) fn addresses(host: &str, need: Need) -> Result<Vec<SocketAddr>> {
     }
     with_name(host, |name| match name.addresses.is_empty() {
         true => {
-            Err(Error::new(ErrorKind::NotFound, name.error.as_deref().unwrap_or("its name has no address")))
+            Err(Error::new(ErrorKind::NotFound, name.error.as_deref().unwrap_or("its host name does not resolve to an address")))
         }
         false => Ok(name.addresses.clone()),
     })

@@ -53,7 +53,7 @@ impl Wire {
         let mut since = self.watch.as_ref().map(|_| Instant::now());
         loop {
             if self.deadline.is_some_and(|deadline| Instant::now() > deadline) {
-                return Err(Error::new(ErrorKind::TimedOut, "it takes too long"));
+                return Err(Error::new(ErrorKind::TimedOut, "it timed out"));
             }
             let result = match must_poll && !is_ready(&self.socket, events, self.end_of_wait(since))? {
                 true => Err(ErrorKind::WouldBlock.into()),

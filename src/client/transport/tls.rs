@@ -103,7 +103,7 @@ impl std::error::Error for Distrust {}
 impl std::fmt::Display for Distrust {
     fn fmt(&self, to: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         to.write_str(match self {
-            Distrust::UnknownHost => "it is none of the hosts that this client knows",
+            Distrust::UnknownHost => "it is not one of the hosts that this client trusts",
             Distrust::UnknownClient => "this client was revoked, or is enrolled at another token",
             Distrust::Expired => "this client's certificate has expired",
             Distrust::NoToken => "it has no token in this slot, or was removed from its cluster",

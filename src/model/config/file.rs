@@ -139,7 +139,7 @@ pub(super) fn monitored(
 ) -> Checked<Option<SocketAddr>> {
     let metrics = metrics.map(|address| address.0);
     if metrics.is_some_and(|at| !at.ip().is_loopback()) && !from_network {
-        return Err(format!("{table}: metrics is an address of loopback, or metrics_from_network = true"));
+        return Err(format!("{table}: metrics must be a loopback address, unless metrics_from_network = true"));
     }
     Ok(metrics)
 }
@@ -148,12 +148,12 @@ impl FileCluster {
     fn checked(self, folder: &Path) -> Checked<ClusterConfig> {
         let wrong = |why: &str| format!("cluster: {why}");
         if self.endpoints.is_empty() || !self.endpoints.iter().all(|at| at.starts_with("https://")) {
-            return Err(wrong("endpoints are addresses that begin with https://"));
+            return Err(wrong("endpoints must begin with https://"));
         }
         let user = match (self.user, self.password_file) {
             (Some(user), Some(file)) => Some((user, located(folder, &file))),
             (None, None) => None,
-            _ => return Err(wrong("user and password_file go together")),
+            _ => return Err(wrong("user and password_file must be set together")),
         };
         Ok(ClusterConfig {
             endpoints: self.endpoints,
@@ -232,7 +232,7 @@ impl FileSeal {
                 Ok(SealConfig::Passphrase(PassphraseSource::Environment))
             }
             (None, None, None) => Ok(SealConfig::KeyFile(token.with_extension("seal"))),
-            _ => Err("a slot is opened by one of key_file, credential and passphrase_file".into()),
+            _ => Err("a slot takes only one of key_file, credential and passphrase_file".into()),
         }
     }
 }
@@ -259,7 +259,7 @@ impl FileSlot {
         };
         if *self != only {
             return Err(
-                "a slot with service has no other options but id and those that begin with service".into()
+                "a slot with service accepts only id and the options that begin with service".into()
             );
         }
         let service = service.checked(folder)?;

@@ -89,7 +89,7 @@ impl Addresses {
         };
         let are_hosts = all.iter().all(|address| matches!(address, Address::Tls(_)));
         if !(1..=if are_hosts { MOST_HOSTS } else { 1 }).contains(&all.len()) {
-            return Err(format!("service names one socket, or 1 to {MOST_HOSTS} hosts"));
+            return Err(format!("service must name one socket, or 1 to {MOST_HOSTS} hosts"));
         }
         match all.iter().enumerate().find(|(place, address)| all[..*place].contains(address)) {
             Some((_, twice)) => Err(format!("service names {twice} twice")),

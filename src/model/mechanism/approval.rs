@@ -55,7 +55,7 @@ impl Service<'_> {
             _ => self.mechanism.id == CKM_DH_PKCS_DERIVE,
         };
         if raw && !matches!(self.makes, None | Some(CKK_GENERIC_SECRET | CKK_HKDF)) {
-            let why = "what keys agree on without a KDF is a generic secret or an HKDF key";
+            let why = "a key agreed without a KDF must be a generic secret or an HKDF key";
             return Err(Unapproved(Error::TemplateInconsistent, why));
         }
         Ok(())
@@ -76,14 +76,14 @@ impl Service<'_> {
         match self.params {
             // FIPS 186-5 has Ed25519, Ed25519ph, Ed448 and Ed448ph, but no Ed25519ctx.
             Params::Eddsa { prehash: false, context } if key.size() == 255 && !context.is_empty() => {
-                refused("Ed25519 takes no context unless it hashes first")
+                refused("Ed25519 accepts a context only in prehash mode")
             }
             Params::SignContext { deterministic: true, .. }
                 if strongroom_crypto::IS_FIPS_BUILD
                     && key.key_type() == Some(CKK_ML_DSA)
                     && protects(self.usage) =>
             {
-                refused("the FIPS module makes no deterministic ML-DSA signatures")
+                refused("the FIPS module does not support deterministic ML-DSA signatures")
             }
             _ => Ok(()),
         }
@@ -136,9 +136,9 @@ fn makes_tls_keys(hash: Hash) -> bool {
 fn parameter(params: &Params, usage: u64) -> Verdict {
     let new = protects(usage);
     let (right, why) = match params {
-        Params::MacLength(length) => (*length >= 4, "a MAC has 32 bits at least"),
+        Params::MacLength(length) => (*length >= 4, "a MAC must have at least 32 bits"),
         Params::Pss { hash, mgf, .. } if new && !(hash.is_nist() && mgf.is_nist()) => {
-            (false, "signatures are made with SHA-2 and SHA-3")
+            (false, "signatures must use SHA-2 or SHA-3")
         }
         Params::Pss { hash, salt_length, .. } => {
             (*salt_length <= hash.length(), "the salt is longer than the hash")
@@ -148,10 +148,11 @@ fn parameter(params: &Params, usage: u64) -> Verdict {
         }
         // IG C.H: the module must make the nonce.
         Params::Gcm { iv, .. } if new && !iv.is_empty() && !iv.is_made() => {
-            (false, "the token makes the nonces of AES-GCM: ask with 12 zeros, or by messages")
+            (false, "the token must generate AES-GCM nonces: pass an IV of 12 zero bytes, or use the message-based \
+             functions")
         }
-        Params::Gcm { tag_bits, .. } => (!new || *tag_bits >= 96, "a tag of AES-GCM has 96 bits at least"),
-        Params::EcdhAes { kdf: None, .. } => (false, "an agreed secret is no key without a KDF"),
+        Params::Gcm { tag_bits, .. } => (!new || *tag_bits >= 96, "an AES-GCM tag must have at least 96 bits"),
+        Params::EcdhAes { kdf: None, .. } => (false, "a shared secret needs a KDF to become a key"),
         Params::Ecdh { kdf: Some(kdf), .. } | Params::EcdhAes { kdf: Some(kdf), .. } => {
             let (Agreement::X963(hash) | Agreement::OneStep(hash)) = kdf;
             (makes_keys(*hash), "this hash is not approved")
@@ -164,16 +165,16 @@ fn parameter(params: &Params, usage: u64) -> Verdict {
         // SP 800-135 §4.1 has IKE only with HMAC.
         Params::Ike(ike) => match ike.prf {
             Prf::Hmac(hash) => (makes_keys(hash), "this hash is not approved"),
-            _ => (false, "IKE derives by HMAC"),
+            _ => (false, "IKE key derivation must use HMAC"),
         },
         Params::TlsSecret(TlsSecret { hash, .. })
         | Params::TlsKeys(TlsKeys { hash, .. })
         | Params::TlsMac { hash, .. } => {
-            (makes_tls_keys(*hash), "TLS 1.2 derives by SHA-256, SHA-384 and SHA-512")
+            (makes_tls_keys(*hash), "TLS 1.2 key derivation must use SHA-256, SHA-384 or SHA-512")
         }
         Params::Pbkdf2 { hash, password, salt, iterations } => (
             makes_keys(*hash) && password.len() >= 14 && salt.len() >= 16 && *iterations >= 1000,
-            "PBKDF2 takes 14 bytes of password, 16 of salt and 1000 iterations at least",
+            "PBKDF2 needs at least a 14-byte password, a 16-byte salt and 1000 iterations",
         ),
         _ => return Ok(()),
     };
@@ -200,7 +201,7 @@ fn kind(object: &Object) -> Result<(), &'static str> {
         Some(CKK_SHA3_224_HMAC | CKK_SHA3_256_HMAC | CKK_SHA3_384_HMAC | CKK_SHA3_512_HMAC) => true,
         _ => false,
     };
-    if right { Ok(()) } else { Err("the key is of no FIPS-approved kind") }
+    if right { Ok(()) } else { Err("the key type is not FIPS-approved") }
 }
 
 /// Whether an object may be created. Public keys may be as weak as the old signatures that they verify.

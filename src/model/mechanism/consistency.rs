@@ -27,7 +27,7 @@ pub fn check(public: &Object, private: &Object) -> Result<()> {
     let row = find(by)?;
     let together =
         if row.encapsulate.is_some() { agrees(row, &public, &private) } else { signs(row, public, private) };
-    together.map_err(|error| Error::DeviceError.because(format_args!("a new pair is not one: {error}")))
+    together.map_err(|error| Error::DeviceError.because(format_args!("the new key pair failed the pairwise consistency test: {error}")))
 }
 
 fn signs(row: &Mechanism, public: Arc<Key>, private: Arc<Key>) -> Result<()> {

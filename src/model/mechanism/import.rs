@@ -219,7 +219,7 @@ pub fn check_secret(key_type: u64, value: &Secret) -> Result<()> {
         other => rules::HMAC_KEY_TYPES.contains(&other),
     };
     if key_type == CKK_DES3 && !valid && value.len() == triple_des::KEY {
-        let why = "a triple DES key whose first or last two parts are equal is one of single DES";
+        let why = "a triple DES key whose first two or last two parts are equal is equivalent to single DES";
         return Err(Error::AttributeValueInvalid.because(why));
     }
     if !valid || !(1..=LONGEST).contains(&(value.len() as u64)) {
@@ -311,7 +311,7 @@ pub(super) fn unknown_curve(params: &[u8]) -> Error {
         Error::CurveNotSupported
     } else {
         Error::DomainParamsInvalid
-            .because("CKA_EC_PARAMS has to name its curve; explicit parameters are not taken")
+            .because("CKA_EC_PARAMS has to name its curve; explicit parameters are not supported")
     }
 }
 

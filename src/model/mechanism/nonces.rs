@@ -28,7 +28,7 @@ impl Key {
         // The count stays at the limit, however often a program tries.
         made.store(MOST, Ordering::Relaxed);
         Err(Error::KeyFunctionNotPermitted
-            .because(format_args!("key {} had its 2^32 nonces: rotate it", self.id())))
+            .because(format_args!("key {} has reached its limit of 2^32 nonces: rotate it", self.id())))
     }
 
     /// Permits one encryption with an all-zero IV. Returns `MechanismParamInvalid` the second time, and always for a
@@ -38,7 +38,8 @@ impl Key {
             return Ok(());
         }
         Err(Error::MechanismParamInvalid.because(format_args!(
-            "key {} would encrypt again under an IV of zeros; `token_ivs = true` puts new ones there, as AWS CloudHSM does",
+            "key {} would reuse an all-zero IV; with `token_ivs = true` the token replaces it with a new IV, as \
+             AWS CloudHSM does",
             self.id()
         )))
     }

@@ -62,7 +62,7 @@ fn export(key: &Key, params: &Params, length: Option<usize>) -> Result<Secret> {
         return Err(Error::MechanismParamInvalid);
     };
     if FINISHED.iter().any(|label| seed.starts_with(label)) {
-        return Err(Error::MechanismParamInvalid.because("what TLS shows of a master secret is no key"));
+        return Err(Error::MechanismParamInvalid.because("keying material that TLS exports from a master secret cannot be a key"));
     }
     Ok(tls12::prf(&key.hmac(*hash), seed, length.ok_or(Error::TemplateIncomplete)?))
 }

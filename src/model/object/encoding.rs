@@ -26,7 +26,7 @@ impl Object {
     /// `DeviceError` when the bytes are not exactly one encoded object.
     pub fn decode(bytes: &[u8]) -> Result<Object> {
         let attributes =
-            decode(bytes, 0).ok_or_else(|| Error::DeviceError.because("an object does not decode"))?;
+            decode(bytes, 0).ok_or_else(|| Error::DeviceError.because("an object cannot be decoded"))?;
         Ok(Object::new(attributes))
     }
 }

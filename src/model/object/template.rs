@@ -188,7 +188,7 @@ impl Draft {
         }
         let rows = Rules::new(class, key_type).map_err(|error| match error {
             Error::TemplateIncomplete => error.because("the template lacks CKA_KEY_TYPE"),
-            other => other.because("there are no such objects: CKA_CLASS, CKA_KEY_TYPE"),
+            other => other.because("unsupported object type: check CKA_CLASS and CKA_KEY_TYPE"),
         })?;
         let mut object = Object::with_room(USUAL);
         object.set(CKA_CLASS, Value::Ulong(class));

@@ -44,7 +44,7 @@ pub fn check(object: &Object, asker: Asker) -> Result<()> {
         return Err(Error::TemplateIncomplete);
     }
     if object.is_token() && !object.is_private() && asker != Asker::Officer {
-        return Err(Error::AttributeReadOnly.because("trust that everybody sees is an officer's to give"));
+        return Err(Error::AttributeReadOnly.because("only an officer can set trust that is visible to everyone"));
     }
     Ok(())
 }

@@ -146,7 +146,7 @@ pub fn answer(
     let mut request = Reader::new(request);
     let number = request.short()?;
     let call = (number as usize).checked_sub(1).and_then(|place| CALLS.get(place)).ok_or_else(|| {
-        log::warn!("p11-kit: there is no call {number}; its connection ends");
+        log::warn!("p11-kit: unknown call {number}; closing the connection");
         Stop::Malformed
     })?;
     let signature = request.array()?;
@@ -163,7 +163,7 @@ pub fn answer(
     };
     match result {
         Err(Stop::Malformed) => {
-            log::warn!("p11-kit: {} came with malformed arguments; its connection ends", call.name);
+            log::warn!("p11-kit: {} had malformed arguments; closing the connection", call.name);
         }
         Err(Stop::Refused(code)) => {
             exchange.client.application.answered(call.name, code);

@@ -167,6 +167,6 @@ impl Told for Mechanism {
             return Ok(());
         }
         exchange.end_encryption();
-        Err(Error::MechanismParamInvalid.because("a token's IV cannot be sent to a client of p11-kit").into())
+        Err(Error::MechanismParamInvalid.because("a token-generated IV cannot be returned to a p11-kit client").into())
     }
 }

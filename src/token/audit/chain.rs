@@ -88,7 +88,7 @@ impl Chain {
         let blind = std::mem::take(&mut self.blind);
         let Some(entry) = Entry::parse(line) else {
             let place = self.next().map_or("the first line".to_owned(), |next| format!("line {next}"));
-            self.fault(format!("{place} is no entry of a log"));
+            self.fault(format!("{place} is not an audit log entry"));
             self.found.tip = Tip { sequence: self.next().unwrap_or(1), hash: hash(line) };
             self.found.first = self.found.first.max(1);
             self.found.entries += 1;
@@ -104,7 +104,7 @@ impl Chain {
                 self.fault(format!("entries {next} to {} are missing", entry.sequence - 1));
             }
             Some(next) if entry.sequence < next => {
-                self.fault(format!("entry {} stands where {next} should", entry.sequence));
+                self.fault(format!("found entry {} where entry {next} was expected", entry.sequence));
             }
             Some(_) if !blind && entry.previous != hex(&self.found.tip.hash) => self.fault(format!(
                 "entry {} does not follow from the one before it: one was altered, or the log was forked",
@@ -154,7 +154,7 @@ impl Chain {
         if self.whole && missing > self.pruned {
             self.fault(format!("entries {} to {missing} are missing", self.pruned + 1));
         } else if self.whole && missing < self.pruned && self.found.faults.is_empty() {
-            self.fault(format!("entries {} to {}, which were removed, are there", missing + 1, self.pruned));
+            self.fault(format!("entries {} to {} were removed, but are still present", missing + 1, self.pruned));
         }
         let unknown = |end: &Tip| self.blind && end.sequence == self.found.tip.sequence;
         if let Some(end) = end.filter(|end| *end != self.found.tip && !unknown(end)) {
@@ -164,11 +164,11 @@ impl Chain {
                     self.fault(format!("entries {} to {} are missing at the end", tip + 1, end.sequence));
                 }
                 std::cmp::Ordering::Greater => self.fault(format!(
-                    "there are entries after {}, which is the last that the token knows",
+                    "there are entries after {}, which is the last one that the token recorded",
                     end.sequence
                 )),
                 std::cmp::Ordering::Equal => {
-                    self.fault(format!("entry {tip}, the last one, is not the one that the token knows"));
+                    self.fault(format!("entry {tip}, the last one, does not match the one that the token recorded"));
                 }
             }
         }

@@ -261,7 +261,7 @@ impl Library {
         }
         if slot.token.is_strangers() {
             return Err(
-                Error::ActionProhibited.because("a service's token is made where it is: `strongroom init`")
+                Error::ActionProhibited.because("a service's token must be initialised on its host: `strongroom init`")
             );
         }
         slot.token.initialize(pin, label)

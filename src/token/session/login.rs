@@ -28,7 +28,8 @@ fn tell_of_names(token: &Token, role: Role, pin: &[u8]) {
     let has_others = users.iter().any(|user| user.role == role && user.name != *default);
     if has_others && !has_name {
         let why = format!(
-            "a PIN without a name is {default}'s, and was wrong; another user's PIN is NAME:PASSWORD"
+            "the PIN has no user name, so it was checked as {default}'s password, and was wrong; another user's \
+             PIN is NAME:PASSWORD"
         );
         store::refused(Error::PinIncorrect, why);
     }

@@ -51,8 +51,8 @@ pub fn named(connection: &Connection, error: rusqlite::Error) -> Error {
     }
     let seconds = PATIENCE.get().as_secs();
     let who = match connection.path().and_then(writer) {
-        Some(process) => format!("pid {process}; end it, or let it go on (kill -CONT {process})"),
-        None => "its number is not known here, perhaps it runs in another container".to_owned(),
+        Some(process) => format!("pid {process}; stop it, or resume it (kill -CONT {process})"),
+        None => "its pid is unknown; it may be running in another container".to_owned(),
     };
     Error::FunctionFailed
         .because(format_args!("another process has held the token's file for {seconds} s: {who}"))

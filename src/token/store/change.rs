@@ -302,7 +302,7 @@ impl Change<'_> {
         let present = before.map_or(0, |before| before.version);
         if header.version != present + 1 {
             return Err(
-                Error::FunctionFailed.because(format_args!("record {} was changed meanwhile", header.id))
+                Error::FunctionFailed.because(format_args!("record {} was changed concurrently", header.id))
             );
         }
         if before.is_some_and(|before| before.owner != header.owner) {

@@ -246,7 +246,7 @@ pub struct State {
 impl State {
     pub fn load(connection: &Connection, keys: &Keys) -> Result<State> {
         Self::read(connection, keys)?.ok_or_else(|| {
-            Error::DeviceError.because("the token's state row was altered, or the token was initialised anew")
+            Error::DeviceError.because("the token's state row was altered, or the token was reinitialised")
         })
     }
 

@@ -103,14 +103,14 @@ pub fn check(connection: &Connection, path: &Path) -> Result<()> {
     // `auto_vacuum` adds pointer-map pages, which `vfs` would mistake for B-tree pages.
     if pragma("auto_vacuum").map_err(sql)? != 0 {
         return Err(not_ours(
-            "rewritten by SQLite with auto_vacuum, which is not its format: set it to 0 and VACUUM",
+            "rewritten by SQLite with auto_vacuum, which token files do not support: set it to 0 and VACUUM",
         ));
     }
     match pragma("user_version").map_err(sql)? {
         FIRST..=FORMAT => Ok(()),
         newer if newer > FORMAT => Err(not_ours("made by a newer Strongroom")),
         old @ 1..FIRST => {
-            Err(not_ours(&format!("of format {old}, which only builds before the first release made")))
+            Err(not_ours(&format!("of format {old}, which only pre-release builds created")))
         }
         _ => Err(not_ours("of an unknown format")),
     }

@@ -95,8 +95,8 @@ impl Store {
         static SAID: AtomicBool = AtomicBool::new(false);
         if !SAID.swap(true, Ordering::Relaxed) {
             log::warn!(
-                "{} was removed or exchanged while programs use it: nothing is lost, and each change goes into the \
-                 token's file at once until all of them have ended",
+                "{} was removed or replaced while in use: nothing is lost, and each change is written directly to \
+                 the token's file until all programs that use it have exited",
                 name.display()
             );
         }

@@ -171,7 +171,7 @@ pub fn fork_guard() -> ForkGuard {
 
 fn refused(path: &Path) -> Error {
     let text = format!(
-        "{}: open in another copy of Strongroom in this process; two copies would destroy it, load one",
+        "{}: open in another copy of Strongroom in this process; two copies would corrupt it, so load only one",
         path.display()
     );
     // This is a configuration mistake and logging may be off, so also print it to standard error. Print it only once,

@@ -55,7 +55,7 @@ impl Store {
             change::transact(&connection, &keys, |change| {
                 if provider::material(&config.seal)? != *material {
                     return Err(Error::FunctionFailed.because(
-                        "the seal key was exchanged meanwhile by somebody else: the token is as it was; try again",
+                        "another process replaced the seal key in the meantime: the token is unchanged; try again",
                     ));
                 }
                 change.clear(&wrapping)?;

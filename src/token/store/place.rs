@@ -20,7 +20,7 @@ pub type FileId = (u64, u64);
 pub fn still_there(path: &Path, opened: Option<FileId>) -> Result<()> {
     let why = match identity(path) {
         Ok(now) if opened.is_none_or(|file| file == now) => return Ok(()),
-        Ok(_) => "another file lies there now; programs that use it have to be started anew",
+        Ok(_) => "another file has replaced it; programs that use it must be restarted",
         Err(error) if error.kind() == ErrorKind::NotFound => "was removed",
         // A process that has changed its uid may no longer be able to see the file.
         Err(_) => return Ok(()),
@@ -46,14 +46,14 @@ fn obstacle(path: &Path, one_host_only: bool) -> Option<String> {
     let found = real_path(path).and_then(|file| fs::metadata(&file).map(|found| (file, found)));
     let folder = match found {
         Ok((_, found)) if found.is_dir() => {
-            return Some("a folder; `path` names the token's file, which may lie in it".into());
+            return Some("a directory; `path` must name the token's file, which can be inside it".into());
         }
         Ok((_, found)) if !found.is_file() => return Some("not a regular file".into()),
         Ok((file, _)) => {
             let folder = file.parent()?.to_owned();
             if is_mounted_apart(&file, &folder) {
                 return Some(format!(
-                    "mounted without its folder, so changes would be lost: mount the folder {}",
+                    "mounted without its directory, so changes would be lost: mount the directory {}",
                     folder.display()
                 ));
             }
@@ -66,19 +66,19 @@ fn obstacle(path: &Path, one_host_only: bool) -> Option<String> {
     };
     let network = network_of(&folder).filter(|_| !one_host_only)?;
     Some(format!(
-        "on {network}, where programs of two hosts would destroy it: put it on a local disk; or, if this host \
-         alone uses it, write `one_host_only = true` into its [[slot]]"
+        "on {network}, where programs on two hosts would corrupt it: put it on a local disk; or, if only this \
+         host uses it, set `one_host_only = true` in its [[slot]]"
     ))
 }
 
 /// Describes the ancestor directory that this user cannot enter, and its owner.
 fn closed_folder(path: &Path) -> String {
     let closed = path.ancestors().skip(1).find_map(|folder| Some((folder, fs::metadata(folder).ok()?)));
-    let Some((folder, found)) = closed else { return "its folder cannot be looked into".into() };
+    let Some((folder, found)) = closed else { return "its directory is not accessible".into() };
     let whose = if found.uid() == 0 { "root".into() } else { format!("user {}", found.uid()) };
     format!(
-        "cannot look into {} (mode {:o}, of {whose}) as user {}: run the program as its owner, share the token by a group, \
-         or choose another `path`",
+        "cannot look into {} (mode {:o}, owned by {whose}) as user {}: run the program as its owner, share the \
+         token through a group, or choose another `path`",
         folder.display(),
         found.mode() & 0o777,
         rustix::process::geteuid().as_raw()

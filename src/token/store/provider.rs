@@ -141,7 +141,7 @@ fn key_in(path: &Path, forbidden: fn(&fs::Metadata) -> u32) -> Result<Secret> {
     let file = fs::metadata(path).map_err(|e| unreadable(path, &e))?;
     if file.mode() & forbidden(&file) != 0 {
         return Err(Error::TokenNotRecognized.because(format_args!(
-            "seal key {} may be read by others (mode {:o}): chmod 600 it; one of root's may have mode 640",
+            "seal key {} may be read by others (mode {:o}): chmod 600 it; a file owned by root may have mode 640",
             path.display(),
             file.mode() & 0o777
         )));
@@ -225,7 +225,8 @@ impl Successor {
             }
             _ => {
                 return Err(Error::ActionProhibited.because(format_args!(
-                    "the {} cannot be exchanged from here: add a seal, tell the configuration, remove this one",
+                    "the {} cannot be replaced from here: add a seal, update the configuration, then remove this \
+                     one",
                     described(config)
                 )));
             }

@@ -228,7 +228,7 @@ impl Link {
 
     pub fn never_at_rest(&self) -> Error {
         Error::FunctionFailed.because(format_args!(
-            "{}: others change it too fast for a process that may not write beside it",
+            "{}: other processes change it too often for a process that cannot write to its directory",
             self.path.display()
         ))
     }

@@ -114,7 +114,7 @@ impl Store {
     pub(super) fn prepare_to_write(&self) -> Result<()> {
         self.stop_reading_only();
         match self.link.reserve().is_in_use(self.link.real()) {
-            true => Err(full("the disk is full, but for what is kept to count wrong passwords")),
+            true => Err(full("the disk is full, except for the space reserved for counting wrong passwords")),
             false => Ok(()),
         }
     }
@@ -151,7 +151,7 @@ impl Store {
                 return Err(error);
             }
             if !reserve.give_part() {
-                return Err(full("the disk is full, and what was kept to count wrong passwords is used up"));
+                return Err(full("the disk is full, and the space reserved for counting wrong passwords is used up"));
             }
         }
     }

@@ -108,7 +108,7 @@ impl Change<'_> {
         let was = row.record.header;
         if returns > MOST_RETURNS {
             return Err(Error::ActionProhibited
-                .because(format_args!("{} was brought back {MOST_RETURNS} times: not again", was.id)));
+                .because(format_args!("{} has been restored {MOST_RETURNS} times, which is the limit", was.id)));
         }
         let private = was.kind == Kind::Object && was.owner != Id::NONE;
         let twice = if private { TWICE } else { 0 };

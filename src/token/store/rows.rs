@@ -110,11 +110,11 @@ impl Check {
     /// Checks that the rows seen match the state row exactly. Returns `DeviceError` otherwise.
     pub fn finish(self) -> Result<()> {
         if self.log != self.state.log {
-            return Err(Error::DeviceError.because("the audit log does not end where the token says"));
+            return Err(Error::DeviceError.because("the end of the audit log does not match the token's state"));
         }
         if self.records != self.state.records || digest::root_of(&self.keys, self.sums) != self.state.root {
             return Err(Error::DeviceError
-                .because("the records are not those of the token's state: some were altered or dropped"));
+                .because("the records do not match the token's state: some were altered or dropped"));
         }
         Ok(())
     }
@@ -242,7 +242,7 @@ impl Store {
                 Row::Line(sequence, body) => change.put_line_back(sequence, &body),
             })?;
             if !change.is_whole(&identity.ok_or(Error::GeneralError)?)? {
-                return Err(Error::DeviceError.because("what was copied is not what the other file says"));
+                return Err(Error::DeviceError.because("the copied data does not match the state of the source file"));
             }
             last(change)
         })
@@ -317,7 +317,7 @@ impl Change<'_> {
         let line =
             seal::open_line(self.keys, sequence, body)
                 .filter(|_| follows(self.state.log, sequence))
-                .ok_or_else(|| Error::DeviceError.because(format_args!("entry {sequence} does not open")))?;
+                .ok_or_else(|| Error::DeviceError.because(format_args!("entry {sequence} cannot be decrypted")))?;
         let mut statement = self.connection.prepare_cached("INSERT INTO audit VALUES (?, ?)").map_err(sql)?;
         statement.execute(params![sequence as i64, body]).map_err(sql)?;
         self.state.log = Tip { sequence: sequence - 1, ..self.state.log }.and(&line);

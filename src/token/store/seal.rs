@@ -105,7 +105,7 @@ fn base<'a>(keys: &'a Keys, header: &Header, key: BodyKey<'a>) -> Result<&'a Sec
     match key {
         BodyKey::Seal => keys.bodies(header).ok_or_else(|| {
             Error::DeviceError.because(format_args!(
-                "record {} is of epoch {}, whose key this file does not have",
+                "record {} belongs to epoch {}, whose key this file does not have",
                 header.id, header.epoch
             ))
         }),
@@ -167,7 +167,7 @@ pub fn open_once(keys: &Keys, record: &Record, key: BodyKey<'_>) -> Result<Secre
     let base = base(keys, &record.header, key)?;
     let opened = open_bytes(base, &associated(keys, &record.header), &record.body);
     opened
-        .ok_or_else(|| Error::DeviceError.because(format_args!("record {} does not open", record.header.id)))
+        .ok_or_else(|| Error::DeviceError.because(format_args!("record {} cannot be decrypted", record.header.id)))
 }
 
 pub(super) fn open_bytes(base: &Secret, associated: &[u8], body: &[u8]) -> Option<Secret> {

@@ -53,7 +53,7 @@ pub struct Rotation {
 }
 
 fn changed() -> Error {
-    Error::FunctionFailed.because("the token's seals were changed meanwhile by somebody else")
+    Error::FunctionFailed.because("another process changed the token's seals in the meantime")
 }
 
 /// Returns the numbers of `old` and of all seals left by interrupted rotations of it. Each seal records which one it
@@ -119,7 +119,7 @@ impl Change<'_> {
         }
         let greatest = rows.last().map_or(0, |row| row.number);
         let none_left =
-            || Error::DeviceError.because("the file was altered: a seal has the greatest number there is");
+            || Error::DeviceError.because("the file was altered: a seal has the highest possible number");
         let number = greatest.checked_add(1).ok_or_else(none_left)?;
         wrapping.save(self.connection, self.keys, number, replaces)
     }
@@ -155,7 +155,7 @@ impl Change<'_> {
         let opens = |row: &Row| is_used(row) || (row.intact(self.keys) && !left_over(row));
         if !rest.iter().any(opens) {
             return Err(Error::ActionProhibited.because(format_args!(
-                "seal {number} is the last good one: without it nothing opens the token"
+                "seal {number} is the last good one: without it the token cannot be opened"
             )));
         }
         if !force && gone.iter().any(is_used) {
@@ -179,7 +179,7 @@ impl Rotation {
             return Ok(Rotation { old, new, successor: None });
         }
         if new_passphrase.as_ref() == Some(&old.material) {
-            return Err(Error::ActionProhibited.because("the new passphrase is the old one"));
+            return Err(Error::ActionProhibited.because("the new passphrase is the same as the old one"));
         }
         let successor = Successor::write(config, new_passphrase)?;
         let new = Wrapping::under(provider, &successor.material)?;

@@ -39,11 +39,11 @@ pub fn verify(connection: &Connection, keys: &Keys, watch: &mut dyn FnMut(u64, u
     while let Some(row) = rows.next().map_err(sql)? {
         let bucket: u16 = row.get(0).map_err(sql)?;
         if row.get(1).ok() != Some(sums.remove(&bucket).unwrap_or_default()) {
-            report.faults.push(format!("bucket {bucket}: a record was altered, dropped, added or put back"));
+            report.faults.push(format!("bucket {bucket}: a record was altered, dropped, added or rolled back"));
         }
     }
     for bucket in sums.keys() {
-        report.faults.push(format!("bucket {bucket} has records but no sum"));
+        report.faults.push(format!("bucket {bucket} has records but no digest"));
     }
     report.faults.extend(wrapping::faults(connection, keys)?);
     match State::load(connection, keys) {
@@ -55,7 +55,7 @@ pub fn verify(connection: &Connection, keys: &Keys, watch: &mut dyn FnMut(u64, u
             if state.records != report.records {
                 report
                     .faults
-                    .push(format!("{} records are there, {} should be", report.records, state.records));
+                    .push(format!("found {} records, expected {}", report.records, state.records));
             }
         }
     }

@@ -46,7 +46,7 @@ pub fn name() -> Result<&'static CStr> {
     if *REGISTERED.get_or_init(register) {
         return Ok(OURS);
     }
-    Err(Error::GeneralError.because("SQLite does not let its writing be watched"))
+    Err(Error::GeneralError.because("cannot install the hooks that monitor SQLite's writes"))
 }
 
 fn register() -> bool {

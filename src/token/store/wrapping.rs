@@ -307,8 +307,8 @@ fn why_not(rows: &[Row], config: &SlotConfig) -> Error {
             described.split(' ').next().map_or("", |word| if word == "key" { "key file" } else { word })
         ),
         _ => format!(
-            "the seal key ({described}) does not open {}: use the one the token was made with, or the one of its \
-             last rotation; a copy of the file needs the key of its own day{damaged}",
+            "the seal key ({described}) does not open {}: use the key that the token was created with, or the one \
+             from its last rotation; a copy of the file needs the key that was in use when it was copied{damaged}",
             config.path.display()
         ),
     })

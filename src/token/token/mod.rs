@@ -222,7 +222,7 @@ impl Token {
             if let Some(version) = store.current_version()? {
                 return Ok((store, version));
             }
-            log::warn!("{}: the token was initialised anew by another process", self.config.path.display());
+            log::warn!("{}: the token was reinitialised by another process", self.config.path.display());
             self.replace_store(None);
         }
         let mut slot = self.store.write();

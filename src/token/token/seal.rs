@@ -45,7 +45,7 @@ impl Token {
         let officer = Self::officer(access, Operation::ManageSeal)?;
         let store = self.store()?;
         if store.read_only() {
-            let why = "the token's file or folder cannot be written by this user: its seals stay as they are";
+            let why = "the token's file or directory cannot be written by this user: its seals are unchanged";
             return Err(Error::TokenWriteProtected.because(why));
         }
         Ok((officer, store))
@@ -118,7 +118,7 @@ impl Token {
     fn seal_in_use(&self, store: &Store) -> Result<Opened> {
         store.opened_by(&self.config.seal)?.ok_or_else(|| {
             Error::TokenNotRecognized.because(
-                "the seal key that is configured opens the token no more: it was exchanged or removed",
+                "the configured seal key no longer opens the token: it was replaced or removed",
             )
         })
     }

@@ -74,10 +74,10 @@ impl Token {
             match pending_write.await_fate(store, &pending, until)? {
                 Fate::Sent => {}
                 Fate::Overruled => {
-                    return Err(Error::FunctionFailed.because("another host changed the same first"));
+                    return Err(Error::FunctionFailed.because("another host made a conflicting change first"));
                 }
                 Fate::Pending => {
-                    let why = "kept here; the cluster's majority has not confirmed it";
+                    let why = "stored on this host; the cluster's majority has not confirmed it";
                     return Err(Error::Pending.because(why));
                 }
             }
@@ -127,7 +127,7 @@ impl Token {
 pub(in crate::token) fn unless_full(written: Result<()>) -> Result<()> {
     match written {
         Err(Error::DeviceMemory) => {
-            log::warn!("the disk is full, so this is left out for now");
+            log::warn!("the disk is full, so this is skipped for now");
             Ok(())
         }
         other => other,

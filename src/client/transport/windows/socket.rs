@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 pub fn open(_: &Path, _: Duration) -> Result<TcpStream> {
-    Err(Error::new(ErrorKind::Unsupported, "Windows has no service at a socket"))
+    Err(Error::new(ErrorKind::Unsupported, "Unix socket services are not supported on Windows"))
 }
 
 pub(crate) fn is_of(_: &TcpStream, _: &str) -> Result<()> {

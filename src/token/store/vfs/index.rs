@@ -167,21 +167,23 @@ fn may(looked: std::result::Result<(), Refusal>) -> bool {
 pub fn refusal() -> Option<Error> {
     let refusal = REFUSED.take()?;
     let process = |number: i32| match number {
-        0 => "a process of another container or host".to_owned(),
+        0 => "a process in another container or on another host".to_owned(),
         number => format!("process {number}"),
     };
     Some(match refusal {
         Refusal::Removed(number) => place::refused(
             Error::DeviceRemoved,
             format!(
-                "the token's -wal or -shm file was removed while {} uses it: restart that, and nothing is lost",
+                "the token's -wal or -shm file was removed while {} uses it: restart that process, and nothing is \
+                 lost",
                 process(number)
             ),
         ),
         Refusal::OtherName(number) => place::refused(
             Error::TokenNotRecognized,
             format!(
-                "{} has the token's file open by another name: two names would destroy it, give all programs one",
+                "{} has the token's file open by another name: using two names would corrupt it, so give all \
+                 programs the same path",
                 process(number)
             ),
         ),

@@ -34,11 +34,11 @@ impl Token {
         let found = check_export(export, key);
         let found = found.map_err(|error| refused(format_args!("the export cannot be read: {error}")))?;
         if let Some(fault) = found.faults.first() {
-            return Err(refused(format_args!("the export is not whole: {fault}")));
+            return Err(refused(format_args!("the export failed verification: {fault}")));
         }
         let verified = self.audit_verify(Some(found.tip))?;
         if let Some(fault) = verified.found.faults.first() {
-            return Err(refused(format_args!("the log is not whole: {fault}")));
+            return Err(refused(format_args!("the log failed verification: {fault}")));
         }
         if verified.holds != Some(true) {
             return Err(refused("the export does not end with an entry of this log"));
@@ -56,7 +56,7 @@ impl Token {
             return Err(refused(match checkpoint(u64::MAX)? {
                 Some(_) => "the export ends too early; export the log again",
                 None => {
-                    "nothing is old enough, for the log is cut only at a checkpoint from before that time"
+                    "nothing is old enough: the log can only be pruned at a checkpoint from before that time"
                 }
             }));
         };

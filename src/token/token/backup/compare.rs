@@ -177,7 +177,7 @@ impl Comparison {
         let (sequence, event) = self.first.as_ref()?;
         let what = match self.follows {
             true => "the token is newer than this backup",
-            false => "the token and this backup went apart",
+            false => "the token and this backup have diverged",
         };
         Some(format!(
             "{what}: changes since then, which would be lost: {}; the first is entry {sequence} of the audit log ({event})",

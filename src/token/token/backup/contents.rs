@@ -82,7 +82,7 @@ impl Contents {
     /// Checks that this pass read the same backup as the earlier pass, `before`.
     pub(super) fn is_still(&self, before: &Contents) -> Result<()> {
         let same = self.header == before.header && self.identity.state == before.identity.state;
-        if same { Ok(()) } else { Err(Error::FunctionFailed.because("the backup was exchanged meanwhile")) }
+        if same { Ok(()) } else { Err(Error::FunctionFailed.because("the backup was replaced in the meantime")) }
     }
 
     /// Returns the SHA-256 fingerprint of the audit key. Operators compare it with a recorded value, because anyone
@@ -117,7 +117,7 @@ pub(super) fn read(
     let check = Check::new(&identity)?;
     let tip = check.tip();
     if !header.is_of(identity.token) || !header.tip_is(tip) {
-        return Err(invalid("the header is not that of the token inside"));
+        return Err(invalid("the header does not match the token in the backup"));
     }
     let chain = Chain::whole(identity.token.to_string(), None);
     let mut reading = Reading {
@@ -156,7 +156,7 @@ pub(super) struct Reading {
 impl Reading {
     fn row(&mut self, identity: &Identity, row: &Row) -> Result<()> {
         match row {
-            Row::Identity(_) => Err(Error::EncryptedDataInvalid.because("a backup of two tokens")),
+            Row::Identity(_) => Err(Error::EncryptedDataInvalid.because("the backup contains two tokens")),
             Row::Record(row) => {
                 self.check.record(row)?;
                 self.record(identity, row)
@@ -219,14 +219,14 @@ impl Token {
         let contents = read(path, secrets, watch, &mut |reading, row| {
             comparing.as_mut().map_or(Ok(()), |comparing| comparing.take(reading, row))
         })?;
-        let unusable = || Err("the present token cannot be used".to_owned());
+        let unusable = || Err("the current token cannot be used".to_owned());
         let over_present = match (&store, comparing) {
             (None, _) => None,
             (Some(Ok(store)), _) if !store.is(&contents.identity) => {
-                Some(Err("the present token is another one, and never overwritten".to_owned()))
+                Some(Err("the current token is another one, and is never overwritten".to_owned()))
             }
             (Some(Ok(store)), _) if store.member_id()?.is_some() => {
-                Some(Err("it is a member of a cluster: --merge or --new-cluster says what is to be done"
+                Some(Err("it is a member of a cluster: choose --merge or --new-cluster"
                     .to_owned()))
             }
             (Some(_), Some(comparing)) => Some(

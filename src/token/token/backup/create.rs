@@ -59,7 +59,7 @@ impl Draft {
         let file = make_file(&draft, 0o600, Some(folder_of(&draft)));
         let file = file.map_err(|e| match e.kind() {
             ErrorKind::AlreadyExists => Error::ArgumentsBad.because(format_args!(
-                "{} is there: another backup to this name is being made, or died within the last {} minutes",
+                "{} exists: another backup to this name is in progress, or crashed within the last {} minutes",
                 draft.display(),
                 STALE.as_secs() / 60
             )),
@@ -195,7 +195,7 @@ impl Token {
         watch: &mut dyn FnMut(u64, u64),
     ) -> Result<Made> {
         if recipients.is_empty() {
-            return Err(Error::ArgumentsBad.because("a backup is for a passphrase or a recovery key"));
+            return Err(Error::ArgumentsBad.because("a backup needs a passphrase or a recovery key"));
         }
         if recipients.len() > MOST_SLOTS {
             return Err(too_many());

@@ -109,7 +109,7 @@ impl BackupFile {
             return Err(foreign(path, "not a Strongroom backup"));
         }
         if got < start.len() {
-            return Err(damaged(path, "the backup is cut off"));
+            return Err(damaged(path, "the backup is truncated"));
         }
         if !start[MAGIC.len()..].starts_with(VERSION) {
             return Err(foreign(path, "made by a newer Strongroom, or damaged in its first line"));
@@ -117,14 +117,14 @@ impl BackupFile {
         let length = start.last_chunk().map_or(0, |length| u32::from_le_bytes(*length)) as usize;
         let rest = bytes.saturating_sub((start.len() + length) as u64);
         if length > LONGEST_HEADER || rest < CHECKSUM {
-            return Err(damaged(path, "the backup is cut off, or damaged in its header"));
+            return Err(damaged(path, "the backup is truncated, or its header is damaged"));
         }
         let mut json = vec![0; length];
         file.read_exact(&mut json).map_err(failed)?;
         let header: Header =
             serde_json::from_slice(&json).map_err(|_| damaged(path, "the backup's header is damaged"))?;
         if header.recipients.len() > MOST_SLOTS {
-            return Err(damaged(path, "the backup's header names more recipients than any backup has"));
+            return Err(damaged(path, "the backup's header lists too many recipients"));
         }
         let mut hash = Context::new(Hash::Sha256);
         hash.update(&start);
@@ -157,7 +157,7 @@ impl BackupFile {
         let Some(key) = opened.filter_map(Result::transpose).next().transpose()? else {
             let path = self.path.clone();
             let what = match (self.is_intact(), secrets) {
-                (false, _) => return Err(damaged(&path, "the backup is damaged or cut off")),
+                (false, _) => return Err(damaged(&path, "the backup is damaged or truncated")),
                 (true, Secrets::Passphrase(_)) => "passphrase",
                 (true, Secrets::Recovery(_)) => "recovery key",
             };

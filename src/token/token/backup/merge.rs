@@ -159,7 +159,7 @@ impl Token {
         let again = read(path, secrets, watch, &mut |reading, row| match row {
             Row::Record(row) if wanted.contains_key(&row.record.header.id) => {
                 if wanted[&row.record.header.id] != hash(&row.encode()) {
-                    return Err(Error::FunctionFailed.because("the backup was exchanged meanwhile"));
+                    return Err(Error::FunctionFailed.because("the backup was replaced in the meantime"));
                 }
                 putting.add(store.sealed_here(row, |record| reading.check.open(record))?)
             }

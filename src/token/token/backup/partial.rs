@@ -103,14 +103,15 @@ impl Token {
             let id = user.header.id;
             if user.role != Role::User {
                 return Err(Error::ActionProhibited.because(format_args!(
-                    "{name} is an officer, who owns nothing, and shares of others' resets have moved on: make the officer \
-                     anew"
+                    "{name} is an officer, who owns no objects, and whose shares for other users' resets are out \
+                     of date: create the officer again"
                 )));
             }
             let present = change.user(id)?.is_some();
             if present && !force {
                 return Err(Error::ActionProhibited.because(format_args!(
-                    "{name} is there: force replaces the user and all his objects by those of the backup"
+                    "{name} already exists: force replaces the user and all their objects with those in the \
+                     backup"
                 )));
             }
             let locked = locked_users(change)?;
@@ -122,7 +123,7 @@ impl Token {
             let mut foreign = ForeignRecords::new(change, officer, origin, &gathered.distrusted.0)?;
             if let Taken::Refused(_) = foreign.take(change, row, true)? {
                 return Err(Error::ActionProhibited
-                    .because(format_args!("there is another user {name} by now: delete that one first")));
+                    .because(format_args!("another user named {name} now exists: delete that one first")));
             }
             let own;
             (restored, own) = gathered.put_objects(change, &mut foreign, user, force)?;

@@ -29,7 +29,7 @@ const MOST_MEMORY_KIB: u32 = 1 << 20;
 const MOST_PASSES: u32 = 16;
 
 pub fn too_many() -> Error {
-    Error::ArgumentsBad.because(format_args!("a backup is for at most {MOST_SLOTS} recipients"))
+    Error::ArgumentsBad.because(format_args!("a backup can have at most {MOST_SLOTS} recipients"))
 }
 
 /// A public key for which backups are encrypted.
@@ -58,7 +58,7 @@ impl FromStr for RecoveryKey {
     fn from_str(text: &str) -> Result<RecoveryKey> {
         let key = read(PUBLIC, text).and_then(|key| key[..].try_into().ok());
         key.map(RecoveryKey).ok_or_else(|| {
-            Error::ArgumentsBad.because("a recovery public key is strongroom-recovery- and 72 hex digits")
+            Error::ArgumentsBad.because("a recovery public key is strongroom-recovery- followed by 72 hex digits")
         })
     }
 }
@@ -128,7 +128,7 @@ impl Slot {
             Recipient::Passphrase(passphrase) => {
                 if passphrase.len() < SHORTEST_PASSPHRASE {
                     return Err(Error::ArgumentsBad.because(format_args!(
-                        "a backup's passphrase has at least {SHORTEST_PASSPHRASE} bytes"
+                        "a backup's passphrase must have at least {SHORTEST_PASSPHRASE} bytes"
                     )));
                 }
                 let (memory_kib, passes) =

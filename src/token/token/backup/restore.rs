@@ -144,7 +144,7 @@ impl Token {
                     Err(Error::FunctionFailed.because("the token was changed meanwhile: try again"))
                 }),
             _ if cluster == Cluster::New => Err(Error::ArgumentsBad
-                .because("a new cluster is made of a whole backup, or on a host without a token")),
+                .because("a new cluster can only be created from a whole backup, or on a host without a token")),
             What::User(name) => self.restore_user(access, from, name, force, watch),
             What::Key(_) | What::Version(_) => self.restore_key(access, from, what, force, watch),
         }
@@ -240,8 +240,8 @@ impl Token {
         let contents = contents::read(path, secrets, watch, take)?;
         if !store.is(&contents.identity) {
             return Err(Error::ArgumentsBad.because(format_args!(
-                "this backup is of token {}, and the present one is {}: it is never overwritten. Move its file away to \
-                 restore the other one, or configure another slot",
+                "this backup is of token {}, but the current token is {}: it is never overwritten. Move its file \
+                 away to restore the other one, or configure another slot",
                 contents.identity.token,
                 store.token_id()
             )));
@@ -298,7 +298,7 @@ impl<'a> Before<'a> {
 }
 
 pub(super) fn other_key() -> Error {
-    Error::ActionProhibited.because("the audit log is signed with another key than the one that was demanded")
+    Error::ActionProhibited.because("the audit log is signed with a different key than the one required")
 }
 
 /// Checks that the cluster mode is valid, and was chosen if a cluster is involved: the token's (`member`), or the one
@@ -306,12 +306,13 @@ pub(super) fn other_key() -> Error {
 pub(super) fn chosen(cluster: Cluster, member: bool, concerned: bool) -> Result<()> {
     match cluster {
         Cluster::Unsaid if member => Err(Error::ActionProhibited.because(
-            "this token is a member of a cluster. --merge: it stays one, and the others get what is missing there; \
-             --new-cluster: it leaves, and all of the backup takes its place here, for a cluster of its own",
+            "this token is a member of a cluster. With --merge, it stays a member, and the others receive what \
+             they are missing; with --new-cluster, it leaves, and the whole backup replaces it here, to start a \
+             cluster of its own",
         )),
         Cluster::Unsaid if concerned => Err(Error::ActionProhibited.because(
-            "this backup was made in a cluster. If that goes on, `strongroom cluster join` it and restore with \
-             --merge; --new-cluster makes a token that is in none, for a cluster of its own",
+            "this backup was made in a cluster. If that cluster still exists, `strongroom cluster join` it and \
+             restore with --merge; --new-cluster creates a standalone token, to start a cluster of its own",
         )),
         Cluster::Merge if !member => {
             Err(Error::ActionProhibited.because("there is no member of a cluster here to merge a backup into"))
@@ -362,7 +363,7 @@ pub(super) fn put_all(
     change.insert_whole(&objects.iter().collect::<Vec<_>>())?;
     contents.is_still(before)?;
     if !change.is_whole(&contents.identity)? {
-        return Err(Error::DeviceError.because("what was restored is not what the backup says"));
+        return Err(Error::DeviceError.because("the restored data does not match the backup"));
     }
     forget_requests(change)?;
     let counts = &contents.counts;

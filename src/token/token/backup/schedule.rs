@@ -55,7 +55,7 @@ impl Schedule {
         }
         if self.every_hours == 0 || self.recovery_keys()?.is_empty() || !self.folder.is_absolute() {
             return Err(Error::ArgumentsBad
-                .because("a schedule has whole hours, an absolute folder and a recovery public key"));
+                .because("a schedule needs a whole number of hours, an absolute directory path and a recovery public key"));
         }
         Ok(())
     }
@@ -66,7 +66,7 @@ fn check_days(days: u32) -> Result<()> {
         return Ok(());
     }
     let (least, most) = (KEEP_DAYS.start(), KEEP_DAYS.end());
-    Err(Error::ArgumentsBad.because(format_args!("backups are kept {least} to {most} days")))
+    Err(Error::ArgumentsBad.because(format_args!("backups must be kept for {least} to {most} days")))
 }
 
 /// The newest backups of a token.
@@ -114,7 +114,7 @@ impl Token {
         }
         serde_json::from_slice(&text)
             .map(Some)
-            .map_err(|_| Error::DeviceError.because("the backup schedule does not decode"))
+            .map_err(|_| Error::DeviceError.because("the backup schedule cannot be decoded"))
     }
 
     /// Sets or removes the schedule; needs an officer.

@@ -172,11 +172,11 @@ impl Opener {
     /// Decrypts the next chunk. Returns false at the end of the stream.
     fn fill(&mut self) -> Result<bool> {
         if self.left == 0 {
-            return if self.number == 0 { Err(self.damaged("the backup is cut off")) } else { Ok(false) };
+            return if self.number == 0 { Err(self.damaged("the backup is truncated")) } else { Ok(false) };
         }
         let length = (CHUNK + TAG).min(usize::try_from(self.left).unwrap_or(usize::MAX));
         if length < TAG {
-            return Err(self.damaged("the backup is cut off"));
+            return Err(self.damaged("the backup is truncated"));
         }
         self.left -= length as u64;
         let last = self.left == 0;
@@ -188,9 +188,9 @@ impl Opener {
         };
         if open(last).is_err() {
             let why = match open(!last) {
-                Ok(()) if last => "the backup is cut off".to_owned(),
-                Ok(()) => "something follows the end of the backup".to_owned(),
-                Err(_) if last => "the backup is damaged at its end, or cut off".to_owned(),
+                Ok(()) if last => "the backup is truncated".to_owned(),
+                Ok(()) => "there is extra data after the end of the backup".to_owned(),
+                Err(_) if last => "the backup is damaged at its end, or truncated".to_owned(),
                 Err(_) => format!("the backup is damaged in chunk {}", self.number),
             };
             return Err(self.damaged(why));

@@ -225,7 +225,7 @@ impl Versions<'_> {
         }
         if missing.is_empty() {
             return Err(refused(format_args!(
-                "object {} is there, and misses no version: --force replaces it by that of the backup",
+                "object {} exists, and no version is missing: --force replaces it with the one in the backup",
                 self.id
             )));
         }
@@ -250,7 +250,7 @@ impl Versions<'_> {
         let Some((id, now)) = others.first() else { return Ok(()) };
         let name = change.user(*now)?.map_or_else(|| "another user".to_owned(), |user| user.name);
         Err(refused(format_args!(
-            "the key belongs to {name} by now (object {id}), who keeps it: have it transferred back first"
+            "the key now belongs to {name} (object {id}), who keeps it: have it transferred back first"
         )))
     }
 
@@ -262,8 +262,8 @@ impl Versions<'_> {
                 "{then}, who owned the key, was deleted: --only-user {then} brings user and keys back"
             ),
             Some(now) => format!(
-                "a reset destroyed the keys that {0} had then. To get the key all the same, restore the backup elsewhere, \
-                 and let {0} take it here: `strongroom key replicate`",
+                "a reset destroyed the keys that {0} had at that time. To recover the key anyway, restore the \
+                 backup elsewhere, and have {0} copy it here: `strongroom key replicate`",
                 now.name
             ),
         }))

@@ -141,7 +141,7 @@ impl Token {
             still_good(change, officer)?;
             if change.member_id().is_none_or(|member| member == id) {
                 return Err(Error::ActionProhibited
-                    .because("a host is removed from a cluster by an officer on another member"));
+                    .because("a host can only be removed from a cluster by an officer on another member"));
             }
             if change.load(Kind::Member, id)?.is_none() {
                 let gone = change.load(Kind::Gone, id)?.is_some();

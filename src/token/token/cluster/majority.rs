@@ -77,7 +77,7 @@ impl MajorityWriter for ByOthers {
         match way(token.path()) {
             Way::Open => Ok(Box::new(ByOthers)),
             Way::Shut(why) => Err(refused(&why)),
-            Way::Opening | Way::Nobody => Err(refused("nobody on this host is connected to the others")),
+            Way::Opening | Way::Nobody => Err(refused("no process on this host is connected to the cluster")),
         }
     }
 }

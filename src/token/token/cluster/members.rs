@@ -60,7 +60,7 @@ impl Member {
 
     fn decode(id: Id, body: &Secret) -> Result<Member> {
         let fields = Object::decode(body)?;
-        let damaged = || Error::DeviceError.because("a member's record does not decode");
+        let damaged = || Error::DeviceError.because("a member's record cannot be decoded");
         let signs = signs(&fields).ok_or_else(damaged)?;
         let receives = fields.bytes(RECEIVES).try_into().map_err(|_| damaged())?;
         Ok(Member { id, name: String::from_utf8_lossy(fields.bytes(NAME)).into_owned(), signs, receives })
@@ -129,7 +129,7 @@ fn is_name(name: &str) -> bool {
 }
 
 pub(in crate::token) fn check_name(name: &str) -> Result<()> {
-    let wrong = || Error::ArgumentsBad.because("a host's name is 1 to 64 visible ASCII characters");
+    let wrong = || Error::ArgumentsBad.because("a host's name must be 1 to 64 visible ASCII characters");
     is_name(name).then_some(()).ok_or_else(wrong)
 }
 
@@ -161,7 +161,7 @@ impl Joining {
         let fingerprint = self.request.fingerprint();
         let plain = hpke::open(&self.private, WELCOME, fingerprint.as_bytes(), sealed)?;
         let wrong =
-            || Error::EncryptedDataInvalid.because("the answer is of a form that this version does not know");
+            || Error::EncryptedDataInvalid.because("the response has a format that this version does not support");
         let (fixed, rest) = plain.split_first_chunk::<20>().ok_or_else(wrong)?;
         let (token, length) = fixed.split_first_chunk::<16>().ok_or_else(wrong)?;
         let length = length.try_into().map(u32::from_le_bytes).map_err(|_| wrong())?;
@@ -255,11 +255,11 @@ impl Token {
         let members = self.write(&store, Durable::OnDisk, |change| {
             still_good(change, officer)?;
             if change.member_id().is_none() {
-                return Err(Error::ActionProhibited.because("this token is no member of a cluster"));
+                return Err(Error::ActionProhibited.because("this token is not a member of a cluster"));
             }
             if change.load(Kind::Gone, request.member.id)?.is_some() {
                 let why =
-                    "this host was removed from the cluster; it joins as a new one, with a file of its own";
+                    "this host was removed from the cluster; it must join as a new host, with a file of its own";
                 return Err(Error::ActionProhibited.because(why));
             }
             if change.load(Kind::Member, request.member.id)?.is_none() {
@@ -317,7 +317,7 @@ impl Token {
         // No disk sync is needed: the other members have these changes and can send them again.
         self.write(store, Durable::InOrder, |change| {
             if change.member_id() != Some(member) {
-                return Err(Error::TokenNotRecognized.because("the token was initialised anew"));
+                return Err(Error::TokenNotRecognized.because("the token was reinitialised"));
             }
             change.from_members();
             work(change)

@@ -110,7 +110,7 @@ pub fn inherit(change: &mut Change<'_>, gives_way: &RecordRow) -> Result<()> {
         return if restrictions::join(change, gives_way)? { change.send(other.id) } else { Ok(()) };
     }
     let Ok(body) = change.open_body(&gives_way.record, BodyKey::Seal) else {
-        log::warn!("cluster: an older version of {} does not open, and leaves nothing behind", other.id);
+        log::warn!("cluster: an older version of {} cannot be decrypted, so nothing is carried over from it", other.id);
         return Ok(());
     };
     if other.kind == Kind::Token {
@@ -143,7 +143,7 @@ impl Token {
             Role::Appliance => Ok(()),
         };
         if let Err(error) = mended {
-            log::warn!("{}: what another host sealed for earlier keys waits: {error:?}", login.name);
+            log::warn!("{}: data that another host encrypted for earlier keys is still pending: {error:?}", login.name);
         }
     }
 

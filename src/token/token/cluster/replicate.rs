@@ -39,9 +39,10 @@ impl Taken {
     /// Returns the error to report for this outcome if no other record was copied.
     fn refusal(self) -> Option<Error> {
         match self {
-            Taken::Newer => Some(refused("what is there of it is newer, and stays")),
+            Taken::Newer => Some(refused("the destination has a newer version, which is kept")),
             Taken::Destroyed => Some(refused(
-                "it was destroyed there, and stays so: `strongroom backup restore --merge` there brings it back by name",
+                "it was destroyed there, and stays destroyed: run `strongroom backup restore --merge` there to \
+                 restore it by name",
             )),
             Taken::Done | Taken::Same | Taken::Refused(_) => None,
         }
@@ -86,7 +87,7 @@ impl Token {
     ) -> Result<Vec<Taken>> {
         let id = |handle: &Handle| {
             let (found, _) = self.resolve_for(access, Operation::Replicate, *handle)?;
-            let found = found.ok_or_else(|| refused("a session's object lives in its session only"))?;
+            let found = found.ok_or_else(|| refused("a session object exists only in its session"))?;
             Ok(found.header.id)
         };
         let ids = handles.iter().map(id).collect::<Result<Vec<_>>>()?;
@@ -152,7 +153,8 @@ impl Token {
                 for copied in &new {
                     if let Taken::Refused(_) = foreign.take(change, &copied.row, false)? {
                         return Err(refused(
-                            "somebody who has the key was changed there meanwhile: try again",
+                            "a user with access to the key was changed at the destination in the meantime: try \
+                             again",
                         ));
                     }
                     let came = note(Event::ReplicatedIn, copied).detail("from", &origin);
@@ -231,7 +233,7 @@ impl Token {
                     before.map_or(Ok(()), |before| opens_all_of(change, &before))?;
                     change.audit(Some(way.there.1), came)
                 }
-                Taken::Refused(_) => Err(refused(format_args!("there is another user {} there", user.name))),
+                Taken::Refused(_) => Err(refused(format_args!("the destination has another user named {}", user.name))),
                 Taken::Same | Taken::Newer | Taken::Destroyed => Ok(()),
             }
         })?;
@@ -244,12 +246,12 @@ impl Token {
         let (from_store, there_store) = (self.store()?, to.store()?);
         let path = |token: &Token| real_path(token.path()).unwrap_or_else(|_| token.path().to_owned());
         if path(self) == path(to) {
-            return Err(refused("from a token to itself nothing is replicated"));
+            return Err(refused("a token cannot replicate to itself"));
         }
         if !there_store.is_clone_of(&from_store) {
             return Err(refused(
-                "the tokens have different root secrets: neither opens what the other encrypted. Only clones of \
-                 one token replicate (`strongroom cluster clone`)",
+                "the tokens have different root secrets: neither can decrypt what the other encrypted. Only \
+                 clones of one token can replicate (`strongroom cluster clone`)",
             ));
         }
         Ok(Way { to, from: (from_store, login(access)?), there: (there_store, login(there)?) })
@@ -279,8 +281,8 @@ impl Token {
             }
             let Some(data_key) = &data_key else {
                 return Err(refused(format_args!(
-                    "{} has other keys there since a new password, and this officer cannot open the object for them: its \
-                     owner can take it there",
+                    "{} has different keys at the destination after a password change, and this officer cannot \
+                     decrypt the object for them: its owner can replicate it",
                     here.name
                 )));
             };
@@ -290,7 +292,8 @@ impl Token {
         match &missing[..] {
             [] => Ok(there),
             [first, ..] => Err(refused(format_args!(
-                "{} must be there first, who own or use it: `strongroom user replicate {first} --to-slot NUMBER`",
+                "the destination first needs {}, who own or use it: `strongroom user replicate {first} --to-slot \
+                 NUMBER`",
                 missing.join(", ")
             ))),
         }
@@ -360,7 +363,7 @@ impl Way<'_> {
             return Ok(Taken::Same);
         }
         match not_wanted(there, row).unwrap_or(Taken::Done) {
-            Taken::Refused(_) => Err(refused("there is another kind of record with this id there")),
+            Taken::Refused(_) => Err(refused("the destination has a different kind of record with this id")),
             known => Ok(known),
         }
     }
@@ -391,8 +394,8 @@ fn opens_all_of(change: &Change<'_>, before: &User) -> Result<()> {
         return Ok(());
     }
     Err(refused(format_args!(
-        "{0} has other keys there, and objects that only those open: both stay. `strongroom key replicate` takes further \
-         keys there all the same, if {0} does it",
+        "{0} has different keys at the destination, and objects that only those keys decrypt: both are kept. {0} \
+         can still copy more keys there with `strongroom key replicate`",
         user.name
     )))
 }

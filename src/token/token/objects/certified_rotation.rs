@@ -209,7 +209,7 @@ impl Token {
     pub(in crate::token) fn certified(&self, access: Access<'_>, certificates: &[Object]) {
         for certificate in certificates {
             if let Err(error) = self.certified_by(access, certificate) {
-                log::warn!("a new certificate's key did not take the place of the old one: {}", error.name());
+                log::warn!("a new certificate's key did not replace the old one: {}", error.name());
             }
         }
     }
@@ -229,7 +229,7 @@ impl Token {
             let key = self.resolve(access, key)?.1;
             if self.waits(access, &key)? {
                 log::warn!(
-                    "{} still waits: its owner puts it in its place, by `strongroom key rotate KEY --finish`",
+                    "{} is still pending: its owner can activate it with `strongroom key rotate KEY --finish`",
                     String::from_utf8_lossy(key.object().bytes(CKA_LABEL))
                 );
             }

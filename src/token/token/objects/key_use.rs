@@ -118,7 +118,7 @@ fn in_time(key: &Key, usage: u64) -> Result<()> {
     let (attribute, object) = match validity.allows(usage, today()) {
         Ok(()) => return Ok(()),
         Err(Outside::NotYet) => ("is not valid before CKA_START_DATE", key.id()),
-        Err(Outside::Over) => ("only reads what it protected until CKA_END_DATE, which is over", key.id()),
+        Err(Outside::Over) => ("is past its CKA_END_DATE, and can only process data that it protected before", key.id()),
     };
     Err(Error::KeyFunctionNotPermitted.because(format_args!("key {object} {attribute}")))
 }
@@ -128,7 +128,7 @@ fn explained(error: Error, key: &Key, wanted: &KeyUse<'_>) -> Error {
     let (id, name) = (key.id(), wanted.mechanism.name);
     match error {
         Error::KeyFunctionNotPermitted if version::is_retired(key.object()) => {
-            error.because(format_args!("a newer version took the place of key {id}"))
+            error.because(format_args!("a newer version has replaced key {id}"))
         }
         Error::KeyFunctionNotPermitted => {
             error.because(format_args!("{} of key {id} is false", named(wanted.usage)))

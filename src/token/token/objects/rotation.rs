@@ -100,7 +100,7 @@ pub(in crate::token) fn validity(object: &Object) -> Note {
 fn maker(allowed: Allowed, key_type: u64, makes: fn(&Mechanism) -> bool) -> Result<&'static Mechanism> {
     let found = mechanism::all().find(|row| makes(row) && row.keys.contains(&key_type));
     let found =
-        found.ok_or_else(|| Error::KeyTypeInconsistent.because("no mechanism makes keys of this type"))?;
+        found.ok_or_else(|| Error::KeyTypeInconsistent.because("no mechanism generates keys of this type"))?;
     found.check_on(allowed, CKF_GENERATE).map(|()| found)
 }
 
@@ -214,7 +214,7 @@ impl Token {
             return match begins {
                 Begins::InPlace { compromised } => self.rotate_without_active(access, found, compromised),
                 Begins::Beside => {
-                    Err(Error::ActionProhibited.because("a newer version took the place of this one"))
+                    Err(Error::ActionProhibited.because("a newer version has replaced this one"))
                 }
             };
         }

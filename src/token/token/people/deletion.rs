@@ -29,7 +29,7 @@ impl Token {
             let user = change.user_named(name)?.ok_or_else(|| nobody(name))?;
             let id = user.header.id;
             if id == officer.user {
-                return Err(Error::ActionProhibited.because("an officer is deleted by another officer"));
+                return Err(Error::ActionProhibited.because("an officer can only be deleted by another officer"));
             }
             let gone = take_all(change, id)?;
             let many = gone.len();

@@ -63,7 +63,7 @@ impl Token {
         let is_plain = name.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c));
         if !is_plain || !(1..=LONGEST_NAME).contains(&name.len()) {
             return Err(
-                Error::ArgumentsBad.because("a client's name has 1 to 64 letters, digits, and any of -._")
+                Error::ArgumentsBad.because("a client's name must be 1 to 64 letters, digits, and any of -._")
             );
         }
         let store = self.store()?;

@@ -22,7 +22,7 @@ impl Token {
         self.write(&*self.store()?, Durable::OnDisk, |change| {
             still_good(change, officer)?;
             if change.member_id().is_some() {
-                return Err(Error::ActionProhibited.because("a member of a cluster keeps its key"));
+                return Err(Error::ActionProhibited.because("a cluster member's host key cannot be renewed"));
             }
             let (old, new) = (host::own(change)?, host::make(change)?);
             for mut client in Client::all(change)? {

@@ -81,7 +81,7 @@ impl Token {
         let folder = self.folder_of_logins();
         let failed = |error: io::Error| {
             Error::FunctionFailed.because(format_args!(
-                "{}: {error}; programs that are logged in must log in again after the service ended",
+                "{}: {error}; programs that are logged in must log in again after the service restarts",
                 folder.display()
             ))
         };

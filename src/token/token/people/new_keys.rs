@@ -71,7 +71,7 @@ pub fn own_password(
         _ => true,
     };
     if end_logins && !provided {
-        let why = "has no reset key that opens; a new password by another officer ends all logins";
+        let why = "has no usable reset key; a new password set by another officer ends all logins";
         return Err(approvals::refused(&user.name, why));
     }
     if !(renews && provided) {
@@ -93,7 +93,7 @@ pub fn own_password(
 fn keep(change: &mut Change<'_>, user: &mut User, login: &Login, keys: &UserKeys) -> Result<bool> {
     if user.role == Role::Officer {
         let Some(secret) = login.take_reset_key(user) else {
-            log::warn!("{} has no reset key that opens, and keeps the keys of before", user.name);
+            log::warn!("{} has no usable reset key, and keeps the previous keys", user.name);
             return Ok(false);
         };
         ResetKey { secret, which: user.reset_which }.give(user, &keys.public)?;

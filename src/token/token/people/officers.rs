@@ -31,10 +31,10 @@ const LONGEST_NAME: usize = 64;
 pub fn check_name(name: &str) -> Result<()> {
     let fine = |c: char| c.is_ascii_alphanumeric() || "._-@".contains(c);
     if name.is_empty() || name.len() > LONGEST_NAME || !name.chars().all(fine) {
-        return Err(Error::ArgumentsBad.because("a user's name is 1 to 64 of letters, digits and . _ - @"));
+        return Err(Error::ArgumentsBad.because("a user's name must be 1 to 64 letters, digits and . _ - @"));
     }
     if Id::named(name.as_bytes()).is_some() {
-        return Err(Error::ArgumentsBad.because("a user's name is no id"));
+        return Err(Error::ArgumentsBad.because("a user's name must not look like an id"));
     }
     if name == host::NAME { Err(nobody(name)) } else { Ok(()) }
 }
@@ -117,7 +117,7 @@ impl NewPassword {
         let keys = match (self.policy, user.role, &self.reset) {
             (ResetPolicy::Keeps, Role::User, _) if user.keys_for_reset.is_empty() => Err(approvals::refused(
                 &user.name,
-                "came back from a backup, and no officer can reset this password until the user has changed it",
+                "was restored from a backup, and no officer can reset this password until the user has changed it",
             )),
             (ResetPolicy::Keeps, Role::User, Some(reset)) => reset.keys_of(user),
             (ResetPolicy::Keeps, Role::User, None) => Err(Error::GeneralError),
@@ -351,7 +351,7 @@ impl Token {
             still_good(change, officer)?;
             let mut user = change.user_named(name)?.ok_or_else(|| nobody(name))?;
             if user.header.id == officer.user {
-                return Err(Error::ActionProhibited.because("an officer is locked by another officer"));
+                return Err(Error::ActionProhibited.because("an officer can only be locked by another officer"));
             }
             client::count_logout(change, user.header.id)?;
             user.bar();

@@ -84,11 +84,11 @@ impl Token {
         let user = store.user(login.user)?.ok_or(Error::UserNotLoggedIn)?;
         if user.given {
             return Err(Error::ActionProhibited
-                .because("another person gave the present password: choose one of your own first"));
+                .because("the current password is a temporary one that someone else set: choose one of your own first"));
         }
         let found = self.astray_by(&store, &user, former);
         if found.is_empty() {
-            return Err(Error::PinIncorrect.because("nothing waits for this password"));
+            return Err(Error::PinIncorrect.because("no data is waiting to be recovered with this password"));
         }
         self.write(&store, Durable::AsConfigured, |change| {
             still_good(change, login)?;
@@ -250,8 +250,9 @@ impl Token {
                 }
                 Verdict::Former => {
                     return Err(Error::PinIncorrect.because(format_args!(
-                        "user {name}: a former password, from a backup or a host that was cut off; with the present one, \
-                         `strongroom user former-password --user {name}` opens what was encrypted for it"
+                        "user {name}: this is a former password, from a backup or a partitioned host; with the \
+                         current one, `strongroom user former-password --user {name}` recovers what was encrypted \
+                         for it"
                     )));
                 }
                 Verdict::Changed => now = reload()?,
@@ -368,7 +369,7 @@ impl Token {
         let counted = expecting_full_disk(|| store.write_from_reserve(work));
         match &counted {
             Ok(_) => {
-                log::warn!("the disk is full: an attempt to log in is counted, and missing in the audit log")
+                log::warn!("the disk is full: a login attempt was counted, but not recorded in the audit log")
             }
             Err(Error::DeviceMemory) => {
                 log::error!("the disk is full, and nobody can log in: a wrong password could not be counted");

@@ -40,7 +40,7 @@ impl Token {
         }
         // The name may be the beginning of a password, so it is recorded only if it is a user's.
         let why = Error::PinIncorrect.because(match self.admits(name) {
-            true => "nobody has the name before the colon",
+            true => "the name before the colon matches no user",
             false => "this client may not log in by the name before the colon: see [[service.client]]",
         });
         let named = store.user_named(name)?;

@@ -118,7 +118,7 @@ pub fn may_exist(allowed: Allowed, object: &Object) -> Result<()> {
         approval::object(object).map_err(Unapproved::refused)?;
     }
     if object.key_type() == Some(CKK_DES3) && !allowed.has(Switch::TripleDes) {
-        refused(Switch::TripleDes, Error::AttributeValueInvalid, "triple DES keys are not taken")?;
+        refused(Switch::TripleDes, Error::AttributeValueInvalid, "triple DES keys are not accepted")?;
     }
     // Weak public keys are allowed, because old signatures must remain verifiable.
     let verifies_only = object.class() == CKO_PUBLIC_KEY && !object.flag(CKA_WRAP);

@@ -66,7 +66,7 @@ impl Client {
         let fields =
             Object::decode(&records.open_body(&record, BodyKey::Data(&records.derived_secret(KEY)))?)?;
         let (users, []) = fields.bytes(USERS).as_chunks() else {
-            return Err(Error::DeviceError.because("a client's record does not decode"));
+            return Err(Error::DeviceError.because("a client's record cannot be decoded"));
         };
         Ok(Some(Client {
             id,

@@ -120,8 +120,8 @@ impl Login {
             return Error::UserNotLoggedIn;
         }
         Error::UserNotLoggedIn.because(format_args!(
-            "the login of {} ended: by an officer or its time, or because the user got new keys with a password, or was locked or \
-             deleted; log in again, or restart the program",
+            "the login of {} ended: an officer ended it, it expired, or the user got new keys with a password, \
+             was locked or was deleted; log in again, or restart the program",
             self.name
         ))
     }
@@ -200,8 +200,9 @@ pub fn open_data_key(login: &Login, object: Id, wrapped: &[u8]) -> Result<Secret
     let open = |keys: &UserKeys| keys.open_data_key(object, login.user, wrapped).ok();
     open(&login.keys).or_else(|| login.earlier().iter().find_map(open)).ok_or_else(|| {
         Error::DeviceError.because(format_args!(
-            "the data key of object {object} does not open with the keys of {0}; if it is for those of a former password, \
-             from a backup or a host that was cut off: `strongroom user former-password --user {0}`",
+            "the data key of object {object} cannot be decrypted with the keys of {0}; if it was encrypted for a \
+             former password, from a backup or a partitioned host, run `strongroom user former-password --user \
+             {0}`",
             login.name
         ))
     })

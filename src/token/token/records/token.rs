@@ -68,7 +68,7 @@ pub(in crate::token) fn reset_policy_in(fields: &Object) -> Result<ResetPolicy> 
         (Some(KEEPS), _) => Ok(ResetPolicy::Keeps),
         (Some(QUORUM), Some(threshold)) => Ok(ResetPolicy::Quorum { threshold }),
         (Some(DESTROYS), _) => Ok(ResetPolicy::Destroys),
-        _ => Err(Error::DeviceError.because("the token's reset policy is none that this version knows")),
+        _ => Err(Error::DeviceError.because("this version does not support the token's reset policy")),
     }
 }
 

@@ -152,7 +152,7 @@ impl User {
 
     pub fn decode(header: Header, body: &Secret) -> Result<User> {
         let fields = Object::decode(body)?;
-        let damaged = || Error::DeviceError.because("a user record does not decode");
+        let damaged = || Error::DeviceError.because("a user record cannot be decoded");
         let number = |kind| fields.number(kind).ok_or_else(damaged);
         let small = |kind| number(kind).and_then(|n| u32::try_from(n).map_err(|_| damaged()));
         Ok(User {

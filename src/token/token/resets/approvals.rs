@@ -55,8 +55,8 @@ pub fn deal(change: &mut Change<'_>, user: &mut User, keys: &UserKeys, threshold
     let officers = change.shareholders()?;
     if officers.len() < threshold as usize {
         return Err(Error::ActionProhibited.because(format_args!(
-            "reset policy quorum: a user needs {threshold} officers who hold shares, and there are {}; an \
-             officer holds some after changing the password that another officer gave",
+            "reset policy quorum: a user needs {threshold} officers who hold shares, and there are {}; an officer \
+             receives shares after changing the temporary password that another officer set",
             officers.len()
         )));
     }
@@ -89,9 +89,9 @@ fn own_share(officer: &Login, user: &User) -> Option<Secret> {
 /// any other officer, or if there are too few shares.
 pub fn collect(officer: &Login, user: &User, threshold: u32) -> Result<UserKeys> {
     let refused = |why: &str| refused(&format!("reset of {}", user.name), why);
-    let request = user.request.as_ref().ok_or_else(|| refused("nobody asked for it"))?;
+    let request = user.request.as_ref().ok_or_else(|| refused("nobody has requested it"))?;
     if request.officer != officer.user {
-        return Err(refused("another officer asked for it, and it is his to finish"));
+        return Err(refused("another officer requested it, and only that officer can finish it"));
     }
     if request.is_void() {
         return Err(refused("the request is more than a day old"));
@@ -105,7 +105,7 @@ pub fn collect(officer: &Login, user: &User, threshold: u32) -> Result<UserKeys>
     }
     let keys = shamir::combine(&shares)
         .and_then(|reset| UserKeys::unwrap_for_reset(&reset, &user.keys_for_reset, user.public));
-    keys.map_err(|_| Error::DeviceError.because("a user's keys do not open for reset"))
+    keys.map_err(|_| Error::DeviceError.because("a user's keys cannot be decrypted for the reset"))
 }
 
 impl Token {
@@ -137,14 +137,14 @@ impl Token {
             let share = own_share(officer, user);
             let id = user.header.id;
             let request = user.request.as_mut().filter(|request| !request.is_void());
-            let request = request.ok_or_else(|| refused("nobody asks for it"))?;
+            let request = request.ok_or_else(|| refused("nobody has requested it"))?;
             if request.officer == officer.user {
-                return Err(refused("who asks for it has approved it"));
+                return Err(refused("the officer who requested it has already approved it"));
             }
             let share =
-                share.ok_or_else(|| refused("this officer came after the user's last password: no share"))?;
+                share.ok_or_else(|| refused("this officer was added after the user's last password change, and holds no share"))?;
             let asking = change.user(request.officer)?.filter(|asking| asking.role == Role::Officer);
-            let asking = asking.ok_or_else(|| refused("who asked for it is no officer any more"))?;
+            let asking = asking.ok_or_else(|| refused("the user who requested it is no longer an officer"))?;
             let sealed =
                 user_keys::give_reset_share(&asking.public, &request.purpose(id, officer.user), &share)?;
             request.approvals.retain(|(from, _)| *from != officer.user);
@@ -158,7 +158,7 @@ impl Token {
         let officer = Self::officer(access, Operation::ManageUsers)?;
         self.change_request(officer, name, Event::ResetCanceled, |_, user, _| {
             let request = user.request.take();
-            let none = || Error::ArgumentsBad.because(format_args!("no reset of {name} is asked for"));
+            let none = || Error::ArgumentsBad.because(format_args!("no reset of {name} has been requested"));
             request.map(drop).ok_or_else(none)
         })
     }

@@ -69,11 +69,12 @@ impl ResetKey {
     pub fn keys_of(&self, user: &User) -> Result<UserKeys> {
         UserKeys::unwrap_for_reset(&self.secret, &user.keys_for_reset, user.public).map_err(|_| {
             if user.reset_which == self.which {
-                return Error::DeviceError.because(format_args!("{}'s keys do not open for reset", user.name));
+                return Error::DeviceError.because(format_args!("{}'s keys cannot be decrypted for the reset", user.name));
             }
             Error::ActionProhibited.because(format_args!(
-                "{}'s keys lie under another reset key than this officer has: either waits for another host, or another \
-                 officer has it, and gives it with a new password",
+                "{}'s keys are encrypted under a different reset key than this officer has: either a change from \
+                 another host has yet to arrive, or another officer has that key, and can pass it on by setting a \
+                 new password",
                 user.name
             ))
         })
@@ -152,7 +153,7 @@ pub fn reset_key(change: &mut Change<'_>, officer: &Login) -> Result<ResetKey> {
 pub fn keep_by_public_half(change: &mut Change<'_>, user: &mut User, keys: &UserKeys) -> Result<()> {
     let (_, fields) = change.own_record()?;
     let public = fields.bytes(RESET_PUBLIC).try_into();
-    let public = public.map_err(|_| Error::DeviceError.because("the token does not tell its reset key"))?;
+    let public = public.map_err(|_| Error::DeviceError.because("the token's public reset key is not available"))?;
     user.keys_for_reset = keys.give_for_reset(public)?;
     user.reset_which = ResetKeyId::of(&fields);
     Ok(())
@@ -175,7 +176,8 @@ pub fn part_with(change: &mut Change<'_>, acting: &Login, leaving: &User, policy
             let (header, mut fields) = change.own_record()?;
             if old.which < ResetKeyId::of(&fields) {
                 return Err(Error::ActionProhibited.because(format_args!(
-                    "{} has an earlier reset key than the token: another officer gives the right one with a new password",
+                    "{} has an older reset key than the token: another officer can pass on the current one by \
+                     setting a new password",
                     acting.name
                 )));
             }
@@ -201,7 +203,7 @@ fn exchange(change: &mut Change<'_>, mut user: User, (old, new): (&ResetKey, &Re
         user.link_if_proved(std::slice::from_ref(old))?;
         match old.keys_of(&user) {
             Ok(keys) => new.keep(&mut user, &keys)?,
-            Err(_) => log::warn!("{}'s keys did not open for reset before, and do not now", user.name),
+            Err(_) => log::warn!("{}'s keys could not be decrypted for a reset before, and still cannot", user.name),
         }
     }
     user.save(change)
@@ -243,7 +245,8 @@ pub fn rejoin(
         Some(keys) => new.keep(user, &keys)?,
         None => {
             log::warn!(
-                "{}: {} does not have the reset key of then, so no officer can reset this password until {0} changes it",
+                "{}: {} does not have the reset key from that time, so no officer can reset this password until \
+                 {0} changes it",
                 user.name,
                 acting.name
             );

@@ -69,7 +69,8 @@ pub fn ask(change: &mut Change<'_>, asking: &Login, officer: &User, request: Req
         Part::Holds => Err(refused(&officer.name, "takes part in resets already")),
         Part::Given => Err(refused(
             &officer.name,
-            "another officer knows the password; the officer changes it first (`strongroom user change-password`)",
+            "another officer knows the password; the officer must change it first (`strongroom user \
+             change-password`)",
         )),
         Part::Waits => {
             let yes = change.user(asking.user)?.is_some_and(|asking| asking.part == Part::Holds);
@@ -89,12 +90,12 @@ pub fn approve(
     let name = officer.name.clone();
     let holders: Vec<Id> = change.shareholders()?.iter().map(|holder| holder.header.id).collect();
     let request = officer.request.as_mut().filter(|request| !request.is_void());
-    let request = request.ok_or_else(|| refused(&name, "nobody asks for it"))?;
+    let request = request.ok_or_else(|| refused(&name, "nobody has requested it"))?;
     if !holders.contains(&approving.user) {
-        return Err(refused(&name, "this officer holds no shares himself"));
+        return Err(refused(&name, "this officer holds no shares"));
     }
     if request.approvals.iter().any(|(from, _)| *from == approving.user) {
-        return Err(refused(&name, "this officer has approved it"));
+        return Err(refused(&name, "this officer has already approved it"));
     }
     request.approvals.push((approving.user, Vec::new()));
     let yes = request.approvals.iter().filter(|(from, _)| holders.contains(from)).count();

@@ -152,7 +152,7 @@ impl Token {
             unseen.map(|id| self.store()?.load(Kind::Object, id)).transpose()?.flatten().is_some();
         let is_newest = family.last().is_some_and(|last| last.header.id == newest.header.id);
         if is_hidden || !is_newest || !family.iter().all(|one| version::is_retired(one.key.object())) {
-            return Err(Error::ActionProhibited.because("a newer version took the place of this one"));
+            return Err(Error::ActionProhibited.because("a newer version has replaced this one"));
         }
         Ok(())
     }
