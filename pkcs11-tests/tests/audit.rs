@@ -328,7 +328,7 @@ fn the_command_says_what_is_wrong_with_an_export() {
         ("edited", whole.replacen("user-created", "user-creaTed", 1), "altered, or the log was forked"),
         ("cut", without(2), "missing"),
         ("a bit", whole.replacen("\"sequence\":3", "\"sequence\":7", 1), "missing"),
-        ("not one", "what is this\n".to_owned(), "no entry"),
+        ("not one", "what is this\n".to_owned(), "not an audit log entry"),
         ("empty", String::new(), "no entries"),
     ] {
         std::fs::write(place("changed"), &changed).expect("write");
@@ -364,7 +364,7 @@ fn the_tokens_log_must_go_on_from_what_was_exported() {
     aes(fixture, &[]);
     let ran = audit(fixture, &["verify", "--against", &others]);
     let words = text(&ran.stderr);
-    assert!(!ran.status.success() && words.contains("cut, forked or put"), "{words}");
+    assert!(!ran.status.success() && words.contains("truncated, forked or"), "{words}");
 }
 
 #[test]

@@ -268,7 +268,7 @@ fn wrong_secrets_and_damaged_files_get_words_and_change_nothing() {
         };
         restore(&file, &["--recovery-key", &other], "the recovery key does not open this backup");
         restore(&file, &["--passphrase-file", &words], "the passphrase does not open this backup");
-        restore(&file, &["--recovery-key", &words], "is no recovery key");
+        restore(&file, &["--recovery-key", &words], "is not a recovery key");
         restore(&site.path("config.toml"), &["--recovery-key", &recovery], "not a Strongroom backup");
         restore(&site.path("nowhere"), &["--recovery-key", &recovery], "There is no backup");
         let bytes = std::fs::read(&file).expect("backup");
@@ -287,7 +287,7 @@ fn wrong_secrets_and_damaged_files_get_words_and_change_nothing() {
         }
         for length in [10, 22, 200, bytes.len() / 2, bytes.len() - 1] {
             std::fs::write(&damaged, &bytes[..length]).expect("file");
-            restore(&damaged, &["--recovery-key", &recovery], if length == 10 { "not a" } else { "cut off" });
+            restore(&damaged, &["--recovery-key", &recovery], if length == 10 { "not a" } else { "truncated" });
         }
     }
     assert!(!folder.path().join("token.db").exists(), "no half token");

@@ -228,7 +228,7 @@ fn what_does_not_fit_stays_out() {
     vault.said(&["key", "set-attribute", "first", "--name", "start-date", "--value", "2020-01-01"]);
     vault.said(&["key", "set-attribute", "first", "--name", "end-date", "--value", "2020-01-02"]);
     let after = vault.keys();
-    assert!(import("first", "aes").contains("ended on 2020-01-02"));
+    assert!(import("first", "aes").contains("expired after 2020-01-02"));
     assert_eq!(vault.keys(), after);
     // A transport key can only unwrap.
     for words in [["sign", "sha256-rsa-pkcs"], ["decrypt", "rsa-pkcs-oaep"]] {

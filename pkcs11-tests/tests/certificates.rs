@@ -62,7 +62,7 @@ fn a_private_ca() {
     let shown = text(vault.openssl("x509 -in ca.crt -noout -text"));
     assert!(shown.contains("CA:TRUE") && shown.contains("Subject: O = Example, CN = root"), "{shown}");
     vault.said(&["key", "create", "secret", "--type", "aes"]);
-    assert!(vault.refused(1, &["certificate", "request", "secret"]).contains("is no key pair"));
+    assert!(vault.refused(1, &["certificate", "request", "secret"]).contains("is not a key pair"));
     assert!(vault.refused(1, &["certificate", "request", "nothing"]).contains("There is no"));
     vault.refused(2, &["certificate", "request", "ca", "--subject", "NOTHING=x"]);
 }
@@ -83,7 +83,7 @@ fn a_ca_answers_requests() {
             "req -new -key leaf.key -subj /CN=leaf -addext subjectAltName=DNS:www.example.org -out leaf.csr",
         );
         let sign = ["certificate", "sign", kind, "leaf.csr", "--days", "30"];
-        assert!(vault.refused(1, &sign).contains("has no CA's certificate"));
+        assert!(vault.refused(1, &sign).contains("has no CA certificate"));
         vault.said(&["certificate", "import", "ca.crt"]);
         vault.write("leaf.crt", vault.said(&sign));
         let verify = "verify -x509_strict -CAfile ca.crt -purpose";
@@ -99,7 +99,7 @@ fn a_ca_answers_requests() {
         let below = ["certificate", "sign", "below", "leaf.csr", "--ca-certificate", "below.crt"];
         vault.write("leaf.crt", vault.said(&[&below[..], &["--use", "email"]].concat()));
         vault.openssl(&format!("{verify} smimesign -untrusted below.crt leaf.crt"));
-        assert!(vault.refused(1, &[&below[..], &["--ca"]].concat()).contains("no other CA's"));
+        assert!(vault.refused(1, &[&below[..], &["--ca"]].concat()).contains("not allowed to sign CA"));
         vault.said(&["key", "delete", "below", "--with-public", "--yes"]);
     }
     // A request that was altered, and a CA's certificate of another key.

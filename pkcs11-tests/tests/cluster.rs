@@ -363,7 +363,7 @@ fn a_token_without_a_cluster_is_told_so() {
     std::fs::write(&config, text + more).expect("configuration");
     for words in [&["agent"][..], &["cluster", "status"]] {
         let (done, said) = strongroom(words);
-        assert!(!done && said.contains("no member of a cluster"), "{words:?}: {said}");
+        assert!(!done && said.contains("member of a cluster"), "{words:?}: {said}");
     }
     let mut monitor = std::process::Command::new(pkcs11_tests::tool_path());
     let output =

@@ -344,7 +344,7 @@ fn a_clone_of_a_backup_never_takes_the_place_of_the_cluster() {
     refused(&mut far.command(2, &["backup", "restore", file]), &["cluster join", "--new-cluster"]);
     refused(
         &mut far.command(2, &["cluster", "clone", "--from-backup", file]),
-        &["There is a cluster of this token"],
+        &["already has a cluster for this token"],
     );
     assert!(!far.folder.path().join("far-2/token.db").exists());
     said(&mut far.command(1, &["cluster", "clone", "--from-backup", file, "--name", "cheap"]));
@@ -354,7 +354,7 @@ fn a_clone_of_a_backup_never_takes_the_place_of_the_cluster() {
     // The restored token is not in a cluster. It cannot create one under the first cluster's etcd prefix, only
     // elsewhere.
     said(&mut far.command(2, &["backup", "restore", file, "--new-cluster"]));
-    refused(&mut far.command(2, &["cluster", "init"]), &["There is a cluster of this token", "prefix"]);
+    refused(&mut far.command(2, &["cluster", "init"]), &["already has a cluster for this token", "prefix"]);
     assert!(said(&mut far.command(2, &["verify"])).contains(" 0 faults"));
     hosts.all_the_same();
 }

@@ -199,7 +199,7 @@ fn clients_learn_of_new_and_removed_hosts_and_hosts_of_revoked_clients() {
     cluster.hosts.strongroom(A, &["cluster", "remove", "b"], "");
     assert_eq!(answer(&client, &["serve", "status"])["hosts"][B]["state"], "answers");
     assert_eq!(answer(&client, &["enroll", "--update"])["removed"], 1);
-    assert!(refusal(&client, &["serve", "status"]).contains("none of the hosts that this client knows"));
+    assert!(refusal(&client, &["serve", "status"]).contains("not one of the hosts that this client trusts"));
     cluster.services.iter_mut().for_each(|host| host.restart(&[]));
     assert_eq!((sign(&module, session, key), cluster.services[B].calls()), (CKR_OK, 0));
 }

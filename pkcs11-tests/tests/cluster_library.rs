@@ -303,7 +303,7 @@ fn an_agent_comes_before_threads() {
     let times: Vec<_> = (0..7).map(|n| made(&mut role, &format!("by-an-agent-{n}"))).collect();
     println!("a quorum write by an agent: {:?}", median(times));
     let mut second = hosts.other_agent(B, &[]);
-    says(&mut second, "Another agent keeps this token in step already.");
+    says(&mut second, "Another agent is already replicating this token.");
     assert_eq!(second.wait().expect("agent").code(), Some(1));
     let mut standby = hosts.other_agent(B, &["--standby"]);
     says(&mut standby, "standing by: another agent, process");

@@ -102,7 +102,7 @@ fn etcds_users_change(hosts: &mut Hosts) {
     hosts.pair(user, "begun-without-authentication");
     hosts.etcd.control(&["auth", "enable"]);
     hosts.pair(user, "with-authentication");
-    assert!(!hosts.log(A).contains("does not take"), "{}", hosts.log(A));
+    assert!(!hosts.log(A).contains("does not accept"), "{}", hosts.log(A));
     hosts.all_the_same();
 }
 

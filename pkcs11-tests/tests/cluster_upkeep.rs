@@ -114,7 +114,7 @@ fn a_history_that_grows(hosts: &mut Hosts) {
 fn a_host_that_has_something_alone_is_removed(hosts: &Hosts) {
     soon("c is silent", || check(hosts).1.contains("c is silent").then_some(()));
     let said = hosts.strongroom(A, &["cluster", "remove", "c"], "");
-    assert!(said.contains("Nobody else has what was changed on c after 20"), "{said}");
+    assert!(said.contains("No other member has the changes made on c after 20"), "{said}");
     let file = hosts.folder().join("of-c");
     let file = file.to_str().expect("text");
     let run = |host: usize, words: &[&str]| {

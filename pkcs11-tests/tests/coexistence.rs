@@ -44,7 +44,7 @@ fn two_copies_never_share_a_token() {
     std::fs::copy(module_path(), &copy).expect("a copy of the module");
     let words = coexist("two-copies", &[copy.as_os_str()], folder.path());
     let said =
-        "a.db: open in another copy of Strongroom in this process; two copies would destroy it, load one";
+        "a.db: open in another copy of Strongroom in this process; two copies would corrupt it, so load only one";
     assert_eq!(words.matches(said).count(), 1, "{words}");
 }
 

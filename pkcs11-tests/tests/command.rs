@@ -199,7 +199,7 @@ fn a_unit_names_folders_as_systemd_reads_them() {
 fn a_service_is_not_its_own_client() {
     let vault = Vault::new();
     vault.write("strongroom.toml", "[[slot]]\nservice = \"unix:socket\"\n");
-    assert!(vault.refused(1, &["serve", "--socket", "socket"]).contains("each names a service"));
+    assert!(vault.refused(1, &["serve", "--socket", "socket"]).contains("each points to a service"));
     assert!(!vault.path("socket").exists());
 }
 

@@ -66,7 +66,7 @@ fn a_backup_of_the_future_hides_no_missing_one() {
     assert_eq!(check(&vault, "+0d", "slot 0: backups").expect("a finding").0, "ok");
     at(&vault, "+5000d", &["backup", "create", "--scheduled"]);
     let (state, found) = check(&vault, "+0d", "slot 0: backups").expect("a finding");
-    assert!(state == "look" && found.contains("of the future"), "{found}");
+    assert!(state == "look" && found.contains("the future"), "{found}");
     assert_eq!(check(&vault, "+5d", "slot 0: backups").expect("a finding").0, "wrong");
     assert_eq!(at(&vault, "+0d", &["backup", "list"])["backups"].as_array().expect("backups").len(), 2);
 }

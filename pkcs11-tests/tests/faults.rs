@@ -207,9 +207,9 @@ fn other_formats_and_other_files() {
     for (offset, value, word) in [
         (63, 200, "newer"),
         (60, 0x7f, "newer"),
-        (63, 3, "of format 3, which only builds before the first release made"),
-        (63, 2, "of format 2, which only builds before the first release made"),
-        (63, 1, "of format 1, which only builds before the first release made"),
+        (63, 3, "of format 3, which only pre-release builds created"),
+        (63, 2, "of format 2, which only pre-release builds created"),
+        (63, 1, "of format 1, which only pre-release builds created"),
         (63, 0, "unknown format"),
         (68, 0x11, "not a Strongroom"),
     ] {

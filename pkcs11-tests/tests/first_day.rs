@@ -74,7 +74,7 @@ fn advice_that_leads_on() {
         ("strongroom crypto sign signing --data hello --signature-format der --out s", "s"),
         (
             "strongroom crypto verify signing --data hello --signature-format der --signature-path s",
-            "is right",
+            "is valid",
         ),
         ("strongroom key list", "ec"),
         ("strongroom key export signing", "BEGIN PUBLIC KEY"),
@@ -117,7 +117,7 @@ fn paths_and_configurations_as_people_write_them() {
     let wide: Vec<u8> =
         [0xff, 0xfe].into_iter().chain(text.encode_utf16().flat_map(u16::to_le_bytes)).collect();
     assert!(words(&state(&wide)).contains("here.db"));
-    assert!(words(&state(b"# M\xfcnchen\n")).contains("line 1 is no text in UTF-8"));
+    assert!(words(&state(b"# M\xfcnchen\n")).contains("line 1 is not valid UTF-8"));
     let empty = state(b"\n");
     assert!(empty.status.success() && empty.stderr.is_empty(), "{}", words(&empty));
     // If an earlier version created a directory literally named `~`, the token stays there.
@@ -226,7 +226,7 @@ fn as_root_a_group_shares_a_token() {
     std::fs::write(at(".local/share/strongroom/token-0.db"), "").expect("file");
     for command in [&["status"][..], &["key", "list"], &["doctor", "--quick"]] {
         let stranger = words(&run(64003, 64003, command));
-        for expected in ["may not read the token", "strongroom slot share", "Your own token is whole"] {
+        for expected in ["may not read the token", "strongroom slot share", "Your own token is intact"] {
             assert!(stranger.contains(expected), "{command:?}: {stranger}");
         }
     }

@@ -141,7 +141,7 @@ fn a_terminal_shows_a_page(config: &Path, keys: usize) {
     let shown = script.env("STRONGROOM_PASSWORD", std::str::from_utf8(PIN).expect("text")).output();
     let shown = String::from_utf8(shown.expect("script, of util-linux").stdout).expect("text");
     assert!(
-        shown.contains(&format!("10000 of {keys} objects were looked at")),
+        shown.contains(&format!("10000 of {keys} objects were examined")),
         "{}",
         &shown[shown.len() - 300..]
     );

@@ -119,8 +119,8 @@ fn a_line_works_once_and_for_an_hour() {
     let mut site = Site::new(1);
     let (replaced, line, old) = (site.invite("web1"), site.invite("web1"), site.invite("web2"));
     let (first, second) = (site.machine("first"), site.machine("second"));
-    has(&refusal(&first, &["enroll", &replaced]), "another one took its place");
-    has(&refusal(&first, &["enroll", &line[..line.len() - 1]]), "it was cut");
+    has(&refusal(&first, &["enroll", &replaced]), "replaced by a newer one");
+    has(&refusal(&first, &["enroll", &line[..line.len() - 1]]), "it was truncated");
     has(&refusal(Path::new("/proc/none/config.toml"), &["enroll", &line]), "cannot be written");
     answer(&first, &["enroll", &line]);
     has(&refusal(&second, &["enroll", &line]), "used already");
@@ -130,7 +130,7 @@ fn a_line_works_once_and_for_an_hour() {
     );
     has(&refusal(&site.config, &["serve", "enroll", "web3", "--hosts", "a:1", "--users", "x"]), "no user x");
     site.hosts[0].restart(&under_clock("+61m"));
-    has(&refusal(&second, &["enroll", &old]), "too old");
+    has(&refusal(&second, &["enroll", &old]), "has expired");
     assert!(!second.exists() && !identity(&second).exists());
     answer(&first, &["key", "list"]);
 }
@@ -276,10 +276,10 @@ fn the_network_learns_nothing_and_cannot_pose_as_a_host() {
     }
     assert_eq!((sign(&module, session, key), site.hosts[0].connections().len()), (CKR_OK, 1));
     let line = site.invite("web2").replace(&site.hosts[0].address, &other.hosts[0].address);
-    has(&refusal(&site.machine("web2"), &["enroll", &line]), "none of the hosts that this client knows");
+    has(&refusal(&site.machine("web2"), &["enroll", &line]), "not one of the hosts that this client trusts");
     let text = std::fs::read_to_string(&client).expect("its configuration");
     std::fs::write(&client, text.replace(&tap.address, &other.hosts[0].address)).expect("its configuration");
-    has(&refusal(&client, &["key", "list"]), "none of the hosts that this client knows");
+    has(&refusal(&client, &["key", "list"]), "not one of the hosts that this client trusts");
     assert_eq!(program(&client).session(RW), Err(CKR_TOKEN_NOT_PRESENT));
 }
 
@@ -361,12 +361,12 @@ fn after_a_renewal_a_copy_of_the_token_is_no_host_and_tickets_have_ended() {
         &refusal(&client, &["enroll", "--trust", foreign["line"].as_str().expect("a line")]),
         "Nothing was changed",
     );
-    has(&refusal(&client, &["enroll", "--trust", &line[..line.len() - 1]]), "it was cut");
+    has(&refusal(&client, &["enroll", "--trust", &line[..line.len() - 1]]), "it was truncated");
     assert_eq!(answer(&client, &["enroll", "--trust", line])["hosts"], 1);
     assert_ne!(sign(&module, session, key), CKR_OK, "its ticket has ended");
     assert_eq!(module.login(session, CKU_USER, PIN), Ok(()));
     assert_eq!(sign(&module, session, key), CKR_OK);
-    has(&refusal(&site.machine("web2"), &["enroll", &invitation]), "none of the hosts");
+    has(&refusal(&site.machine("web2"), &["enroll", &invitation]), "not one of the hosts");
     answer(&site.config, &["verify"]);
 }
 

@@ -137,11 +137,11 @@ fn keys_with_their_certificates() {
     assert_eq!(roots.len(), 1, "the root of three files is there once");
     assert_eq!(roots[0]["key_id"], root.to_lowercase());
     vault.said(&["certificate", "delete", "root"]);
-    assert!(vault.refused(1, &["certificate", "import", "modern.pem"]).contains("there are keys in it"));
+    assert!(vault.refused(1, &["certificate", "import", "modern.pem"]).contains("it contains keys"));
     vault.said(&["certificate", "import", "root.crt", "--label", "trust anchor"]);
     vault.said(&["certificate", "export", "trust anchor"]);
     let stranger = vault.refused(1, &["certificate", "delete", "trust anchor", "--user", "bob"]);
-    assert!(stranger.contains("Only who brought it"), "{stranger}");
+    assert!(stranger.contains("Only the user who imported it"), "{stranger}");
 }
 
 #[test]
@@ -218,7 +218,7 @@ fn keys_that_are_not_sound() {
     make(&vault, "curve", "EC -pkeyopt ec_paramgen_curve:brainpoolP256t1");
     refused("curve.pem", "the curve brainpoolP256t1");
     vault.openssl("genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256 -pkeyopt ec_param_enc:explicit -out explicit.pem");
-    refused("explicit.pem", "its curve written out instead of named");
+    refused("explicit.pem", "explicit curve parameters instead of a named curve");
 }
 
 #[test]

@@ -158,7 +158,7 @@ fn what_is_not_read_names_the_command_that_converts_it() {
         std::fs::remove_file(vault.path(new)).expect("file");
     }
     vault.openssl("req -new -key key.pem -subj /CN=own -out request.pem");
-    assert!(vault.refused(1, &["key", "import", "request.pem"]).contains("a request for a certificate"));
+    assert!(vault.refused(1, &["key", "import", "request.pem"]).contains("a certificate request"));
     assert!(vault.refused(1, &["key", "import", "strongroom.toml"]).contains("neither PEM nor DER"));
 }
 

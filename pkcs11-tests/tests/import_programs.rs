@@ -158,7 +158,7 @@ fn json_web_keys() {
         "secret.json",
         json!({ "kty": "oct", "alg": "A256GCM", "k": STANDARD.encode([7; 30]) }).to_string(),
     );
-    assert!(vault.refused(1, &["key", "import", "secret.json"]).contains("No key of that type has 30 bytes"));
+    assert!(vault.refused(1, &["key", "import", "secret.json"]).contains("30 bytes is not a valid length for that key type"));
 }
 
 #[test]
@@ -265,15 +265,15 @@ fn other_forms_have_their_names() {
         vault.write(file, text);
     }
     for (file, what) in [
-        ("request.der", "a request for a certificate"),
-        ("list.der", "a list of revoked certificates"),
+        ("request.der", "a certificate request"),
+        ("list.der", "a certificate revocation list"),
         ("dsa.pem", "a DSA key"),
         ("dsa-encrypted.pem", "a DSA key"),
         ("three.pem", "more than two primes"),
         ("blob", "`openssl rsa -inform MSBLOB"),
         ("public-blob", "`openssl rsa -pubin -inform MSBLOB"),
         ("own.pvk", "-inform PVK"),
-        ("ssh-cert.pub", "a certificate of OpenSSH"),
+        ("ssh-cert.pub", "an OpenSSH certificate"),
         ("age", "a key of age"),
         ("minisign", "a key of minisign"),
         ("signify", "a key of signify"),

@@ -76,7 +76,7 @@ fn keys_that_do_not_fit_are_refused() {
         ("cbc", "CKA_ALLOWED_MECHANISMS"),
         ("suspended", "key resume suspended"),
         ("later", "not valid yet"),
-        ("over", "last day"),
+        ("over", "it has expired"),
         ("pair", "no secret key"),
         ("nothing", "no secret key"),
     ] {

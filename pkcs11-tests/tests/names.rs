@@ -69,7 +69,7 @@ fn odd_names_are_refused_everywhere() {
         let made = run(&at, &["user", "create", name]);
         let said = String::from_utf8_lossy(&made.stderr).into_owned();
         assert_eq!(made.status.code(), Some(1), "{name:?}: {said}");
-        assert!(said.contains("a user's name is 1 to 64 of letters, digits and . _ - @"), "{name:?}: {said}");
+        assert!(said.contains("a user's name must be 1 to 64 letters, digits and . _ - @"), "{name:?}: {said}");
         assert!(!said.contains(['\u{1b}', '\u{202e}', '\u{200b}', '\t']), "{name:?} steers the terminal");
         // The name is refused for the acting user, for a user to change, and for one to share with.
         for arguments in [
@@ -269,7 +269,7 @@ fn odd_passwords_by_the_command() {
             let why = if password.is_empty() {
                 "is empty"
             } else {
-                "A password has 4 to 255 bytes; nothing was changed."
+                "A password must have 4 to 255 bytes; nothing was changed."
             };
             assert!(said.contains(why), "{said}");
             assert!(!names(&at).contains(&name));

@@ -352,7 +352,7 @@ fn appliance(module: &Module, session: CK_SESSION_HANDLE, config: &Path) {
     for arguments in COMMANDS {
         let told = command(config, &[arguments, &["--user", "appliance"][..]].concat());
         assert_eq!(told.status.code(), Some(1), "{arguments:?}");
-        assert!(String::from_utf8_lossy(&told.stderr).contains("nobody logs in as it"), "{told:?}");
+        assert!(String::from_utf8_lossy(&told.stderr).contains("nobody can log in as it"), "{told:?}");
     }
     for arguments in [&["user", "create", "appliance"][..], &["user", "delete", "appliance"]] {
         let told = command(config, arguments);

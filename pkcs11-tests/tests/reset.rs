@@ -158,7 +158,7 @@ fn quorum() {
     let set = ["user", "set-password", "user"];
     let alone = officer(&config, "so", &set);
     assert!(!alone.status.success());
-    assert!(String::from_utf8_lossy(&alone.stderr).contains("nobody asked for it"), "{alone:?}");
+    assert!(String::from_utf8_lossy(&alone.stderr).contains("nobody has requested it"), "{alone:?}");
     done(&officer(&config, "so", &["reset", "request", "user"]));
     assert!(!officer(&config, "so", &["reset", "approve", "user"]).status.success(), "his own");
     assert_eq!(module.init_pin(session, b"another-pin"), Err(CKR_ACTION_PROHIBITED));

@@ -121,7 +121,7 @@ fn what_is_refused() {
     place.refused(&["seal", "add", "--key-file", "token.seal"], "opens seal 1 already");
     place.done(&["seal", "add", "--passphrase-file", "words"]);
     place.refused(&["seal", "remove", "1"], "this configuration opens the token with");
-    place.refused(&["seal", "rotate", "--new-passphrase-file", "words"], "No passphrase opens this token");
+    place.refused(&["seal", "rotate", "--new-passphrase-file", "words"], "not sealed with a passphrase");
     for words in [&["seal", "add", "--key-file", "x.seal"][..], &["seal", "rotate"], &["seal", "remove", "2"]]
     {
         let by_user = [words, &["--user", "user"]].concat();
@@ -139,7 +139,7 @@ fn what_is_refused() {
     let mut rotate = place.tool(&credential, &["seal", "rotate"]);
     let output = rotate.env("CREDENTIALS_DIRECTORY", place.folder.path()).output().expect("strongroom");
     let text = String::from_utf8_lossy(&output.stderr);
-    assert!(text.contains("cannot be exchanged from here") && text.contains("seal add"), "{text}");
+    assert!(text.contains("cannot be replaced from here") && text.contains("seal add"), "{text}");
     let log = place.done(&["audit", "list"]);
     let recorded = ["seal-added", "seal-removed", "seal-rotated"].map(|event| log.matches(event).count());
     assert_eq!(recorded, [1, 0, 0], "{log}");
@@ -227,9 +227,9 @@ fn rotation_disturbs_nobody() {
     // The old seal key opens only the old copy of the file, and the new key only the file after the rotation.
     past.opens(&past.config, None);
     std::fs::copy(past.path("token.seal"), place.path("old.seal")).expect("copy");
-    place.does_not_open(&place.with("key_file = \"old.seal\""), None, "or the one of its last rotation");
+    place.does_not_open(&place.with("key_file = \"old.seal\""), None, "or the one from its last rotation");
     std::fs::copy(place.path("token.seal"), past.path("new.seal")).expect("copy");
-    past.does_not_open(&past.with("key_file = \"new.seal\""), None, "needs the key of its own day");
+    past.does_not_open(&past.with("key_file = \"new.seal\""), None, "needs the key that was in use when it was copied");
 }
 
 /// Returns the offset of a seal's row in the token file's bytes, which is just after its name.

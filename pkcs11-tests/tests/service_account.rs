@@ -76,7 +76,7 @@ fn only_the_named_account_is_believed() {
             let said =
                 Command::new(command()).arg("--config").arg(&config).args(words).output().expect("command");
             let said = String::from_utf8_lossy(&[said.stdout, said.stderr].concat()).replace('\n', " ");
-            assert!(said.contains("is not believed") && said.contains(&why), "{words:?}: {said}");
+            assert!(said.contains("is not trusted") && said.contains(&why), "{words:?}: {said}");
         }
     }
     assert_eq!(heard.load(Ordering::Relaxed), 0, "it heard something");

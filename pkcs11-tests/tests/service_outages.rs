@@ -436,6 +436,6 @@ fn a_client_that_hangs_up_is_no_warning() {
     soon("the service closes the connection", || deaf.write(&[]).is_err());
     let mut wrong = UnixStream::connect(&socket).expect("a connection");
     wrong.write_all(&[&greeting[..], &[1, 0, 0, 0, 0xff]].concat()).expect("a malformed request");
-    soon("real trouble is logged", || read(&log).contains("makes no sense"));
+    soon("real trouble is logged", || read(&log).contains("a malformed request"));
     assert!(!read(&log).contains("Broken pipe"), "{}", read(&log));
 }

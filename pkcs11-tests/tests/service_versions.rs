@@ -130,9 +130,9 @@ fn a_service_without_the_newest_requests_is_good_enough() {
 fn a_library_says_why_it_cannot_talk_to_a_service() {
     for (version, why) in [
         (0x83, "it is newer than this library, which must be updated"),
-        (0x80, "it is no service of Strongroom"),
-        (2, "it is no service of Strongroom"),
-        (0, "it is no service of Strongroom"),
+        (0x80, "it is not a Strongroom service"),
+        (2, "it is not a Strongroom service"),
+        (0, "it is not a Strongroom service"),
     ] {
         let folder = tempfile::tempdir().expect("a folder");
         // The mock sends only its version, and keeps the connection open.

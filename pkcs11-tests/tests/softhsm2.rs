@@ -154,7 +154,7 @@ fn what_may_not_leave_is_named() {
     let (code, said) = new.import(&["--skip-existing"]);
     assert_eq!(code, Some(1));
     assert!(said.contains("1 of 2 objects were not imported"), "{said}");
-    assert!(said.contains("make a new key here in its place"), "{said}");
+    assert!(said.contains("generate a new key in Strongroom to replace it"), "{said}");
 }
 
 #[test]
@@ -182,10 +182,10 @@ fn mistakes_are_told_in_words() {
         assert!(said.contains(words) && said.contains("What to do: "), "{said}");
     };
     refused(new.import(&[]), "There are several tokens: ");
-    refused(new.import(&["--from-token", "three"]), "No token there has that label");
+    refused(new.import(&["--from-token", "three"]), "no token with that label");
     refused(
         new.import_from(new.library, "4321", &["--from-token", "one"]),
-        "is wrong; the attempt counts there",
+        "is wrong; that token counts this as a failed login",
     );
     refused(new.import(&["--from-token", "one"]), "holds no key and no certificate");
     refused(new.import_from(Path::new("missing.so"), "1234", &[]), "missing.so cannot be loaded");
@@ -193,6 +193,6 @@ fn mistakes_are_told_in_words() {
     refused(new.import_from(Path::new("libc.so.6"), "1234", &[]), "libc.so.6 is no PKCS#11 library");
     let own = module_path().canonicalize().expect("the module: build it first");
     refused(new.import_from(&own, "1234", &[]), "That is Strongroom's own library");
-    refused(Move::new(&[]).import(&[]), "no token that is initialised");
+    refused(Move::new(&[]).import(&[]), "no initialised token");
     new.vault.said(&["verify"]);
 }

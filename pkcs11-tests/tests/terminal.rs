@@ -135,7 +135,7 @@ fn a_new_password_costs_one_attempt() {
     let change = "STRONGROOM_OFFICER_PASSWORD=correct-horse strongroom user set-password alice --new-password-file new";
     let line = format!("{LOGIN}; {change}; strongroom key list; strongroom key list");
     let said = words(&at_a_terminal(&vault, &line));
-    assert!(said.contains("has another password since"), "{said}");
+    assert!(said.contains("has changed since"), "{said}");
     let users = vault.json(&["user", "list"]);
     let alice = users["users"].as_array().expect("users").iter().find(|user| user["username"] == "alice");
     assert_eq!(alice.expect("alice")["failures"], 1);

@@ -158,7 +158,7 @@ fn a_file_mounted_without_its_folder_is_refused() {
     let script =
         format!("mount --bind {:?} {:?}; $TOOL verify", place.path("token.db"), inside.join("token.db"));
     let (fine, words) = with_mounts(&script, &config);
-    assert!(!fine && words.contains("mount the folder"), "{words}");
+    assert!(!fine && words.contains("mount the directory"), "{words}");
 }
 
 #[test]
@@ -373,7 +373,7 @@ fn a_copy_of_the_file_alone_is_whole_when_all_programs_have_ended() {
 #[test]
 fn a_path_that_is_a_folder_or_in_one_that_is_closed_is_named() {
     let place = Place::new();
-    place.is_refused(&place.seen_at(place.folder.path(), ""), "a folder");
+    place.is_refused(&place.seen_at(place.folder.path(), ""), "a directory");
     let closed = place.path("closed");
     std::fs::create_dir(&closed).expect("folder");
     let config = place.seen_at(&closed.join("token.db"), "");

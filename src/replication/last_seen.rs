@@ -262,7 +262,7 @@ mod tests {
         assert_eq!(look(110, status(9, "one", 0), 52).0, "b is behind, 31 s after it was in step last");
         assert_eq!(look(110, status(9, "one", 0), 66).0, "");
         let (line, public) = look(110, status(9, "one", 0), 67);
-        assert_eq!(line, "b went silent: no word of it for 15 s");
+        assert_eq!(line, "b went silent: no heartbeat for 15 s");
         assert_eq!((public.standing, public.heard), (Standing::Silent, 1_052));
         assert!(look(111, status(10, "one", 0), 68).0.starts_with("b is in step again"));
     }

@@ -197,7 +197,7 @@ fn other_rules_than_on_this_host_are_named() {
     let said = String::from_utf8_lossy(&said);
     let line = |name: &str| {
         format!(
-            "{name}: other rules (max_failures=5 min_pin_length=4) than here (max_failures=7 min_pin_length=4)\n"
+            "{name}: its rules (max_failures=5 min_pin_length=4) differ from this host's (max_failures=7 min_pin_length=4)\n"
         )
     };
     assert!(said.contains(&line("a")) && said.contains(&line("c")), "{said}");

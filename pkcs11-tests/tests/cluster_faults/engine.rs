@@ -48,7 +48,7 @@ pub fn an_old_file(hosts: &mut Hosts) {
     let said = hosts.strongroom(C, &["cluster", "status"], "");
     assert!(said.contains("this host's file is an older copy") && !said.contains("differs"), "{said}");
     hosts.start_agent(C);
-    assert!(hosts.log(C).contains("which is not in it: its file was put back"), "{}", hosts.log(C));
+    assert!(hosts.log(C).contains("but the log does not contain it: its file was rolled back"), "{}", hosts.log(C));
     everywhere(hosts, &["old-kept", "old-changed", "younger-than-the-copy"]);
     for host in [A, B, C] {
         let user = hosts.user(host);
@@ -192,7 +192,7 @@ pub fn full(hosts: &mut Hosts) {
     hosts.pair(user, "among-foreign-keys");
     everywhere(hosts, &["among-foreign-keys"]);
     let said = hosts.keeper(B).expect("a keeper")["last_error"].to_string();
-    assert!(said.contains("refused: no name of ours"), "{said}");
+    assert!(said.contains("refused: not a Strongroom key name"), "{said}");
     let list = hosts.strongroom(A, &["cluster", "list", "--json"], "");
     assert!(list.contains("\"c\"") && list.len() < 10_000, "{list}");
     // An agent that starts now has to read them all.

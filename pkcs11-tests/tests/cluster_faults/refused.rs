@@ -96,7 +96,7 @@ fn a_join_request_replayed(hosts: &mut Hosts) {
     hosts.etcd.put(&format!("strongroom/join/{fingerprint}"), &request);
     let refused = hosts.try_strongroom(A, &["cluster", "approve", &fingerprint], "");
     let said = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert!(!refused.status.success() && said.contains("is a member already"), "{said}");
+    assert!(!refused.status.success() && said.contains("is already a member"), "{said}");
     // A request under another fingerprint belongs to no host.
     hosts.etcd.put("strongroom/join/0000", &request);
     assert!(!hosts.try_strongroom(A, &["cluster", "approve", "0000"], "").status.success());

@@ -71,7 +71,7 @@ fn an_existing_output_file_is_kept_or_reported_as_overwritten() {
         assert!(said.contains("file exists already") && !said.contains("os error"), "{said}");
     }
     assert_eq!(std::fs::read(&file).expect("the file"), b"old\n");
-    assert!(fails(home, 1, "strongroom key export signing --out no/file").contains("folder does not exist"));
+    assert!(fails(home, 1, "strongroom key export signing --out no/file").contains("directory does not exist"));
     assert!(succeeds(home, "strongroom crypto sign signing --data x --out file").contains("overwritten"));
     assert_eq!(file.metadata().expect("the file").mode() & 0o777, 0o640);
     assert!(!succeeds(home, "strongroom crypto sign signing --data x --out new").contains("overwritten"));
@@ -104,7 +104,7 @@ fn init_explains_its_prompts_and_asks_again_after_a_mistake() {
         "Password for the officer so:",
         "too short",
         "again:",
-        "not the same",
+        "do not match",
         "owns and uses keys",
         "too short",
         "is ready",
@@ -201,7 +201,7 @@ fn a_label_that_is_taken_has_a_way_out() {
         json(home, "strongroom key create signing --type prime256v1 --skip-existing --json")["id"].clone();
     assert_eq!(json(home, "strongroom key info signing --json")["id"], id);
     assert!(fails(home, 1, "strongroom key create signing --type P-384 --skip-existing").contains("P-256"));
-    assert!(at_a_terminal(home, r"no\n", "strongroom key create signing").contains("No key was made"));
+    assert!(at_a_terminal(home, r"no\n", "strongroom key create signing").contains("No key was created"));
     // For compatibility, a script without `--skip-existing` gets a second key.
     succeeds(home, "strongroom key create signing");
     let id = id.as_str().expect("id");

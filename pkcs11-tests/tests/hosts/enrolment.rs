@@ -95,11 +95,11 @@ fn lines_without_a_checksum_are_read_in_all_forms() {
     has(&refusal(&site.machine("web1"), &["enroll", &old(live, &down[0])]), "used already");
     for (form, text) in pasted_forms("strongroom enroll", &old(&down[0], &down[1])).iter().enumerate() {
         let said = errors(&with_input(&site.machine("web1"), &["enroll", "-"], text));
-        let is_uncertain = said.contains(&format!("No host answers at {},", down[0]));
+        let is_uncertain = said.contains(&format!("No host responds at {},", down[0]));
         assert!(is_uncertain || said.contains(&format!("at {}:", down.join(", "))), "form {form}: {said}");
     }
     let unreadable_host = old(&format!("{live}x"), &format!(" {live}"));
-    has(&refusal(&unwritable(&site), &["enroll", &unreadable_host]), "it was cut");
+    has(&refusal(&unwritable(&site), &["enroll", &unreadable_host]), "it was truncated");
 }
 
 #[test]
@@ -122,7 +122,7 @@ fn every_truncation_and_typo_is_named_before_any_connection() {
             let is_whole =
                 text.replace('\n', "") == format!("{line}{}", &"Regards"[(line.len() - at).min(7)..]);
             assert!(
-                *text == line || is_whole || said.contains("was cut") || said.contains("typo"),
+                *text == line || is_whole || said.contains("was truncated") || said.contains("typo"),
                 "{text}: {said}"
             );
         }
@@ -139,7 +139,7 @@ fn replaced_addresses_must_answer_or_be_named() {
     let printed = [address(), address()];
     let line = |name| invite(&site.config, name, &[&printed[0], &printed[1]], &[]);
     let edited = line("web1").replace(&printed[0], &nat.address);
-    has(&refusal(&site.machine("web1"), &["enroll", &edited]), &format!("No host answers at {}", printed[1]));
+    has(&refusal(&site.machine("web1"), &["enroll", &edited]), &format!("No host responds at {}", printed[1]));
     let output =
         with_input(&site.machine("web1"), &["enroll", "--json", &edited.replace(&printed[1], real)], b"");
     assert_eq!(data(&output)["hosts"], json!([nat.address, real]));

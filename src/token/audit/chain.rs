@@ -258,8 +258,8 @@ mod tests {
         assert!(changed(&edited)[0].contains("entry 4 does not follow"));
         assert!(changed(&|lines| drop(lines.remove(3)))[0].contains("entries 4 to 4 are missing"));
         assert!(changed(&|lines| lines.swap(3, 6))[0].contains("missing"));
-        assert!(changed(&|lines| lines.insert(3, lines[2].clone()))[0].contains("stands where"));
-        assert!(changed(&|lines| lines[3] = b"{}".to_vec())[0].contains("no entry"));
+        assert!(changed(&|lines| lines.insert(3, lines[2].clone()))[0].contains("was expected"));
+        assert!(changed(&|lines| lines[3] = b"{}".to_vec())[0].contains("not an audit log entry"));
         let other = log(&SEED, "b");
         let forked = |lines: &mut Vec<Vec<u8>>| lines[6..].clone_from_slice(&other[6..]);
         assert!(changed(&forked)[0].contains("forked"));

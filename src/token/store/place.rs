@@ -114,7 +114,7 @@ mod tests {
     fn a_place_that_cannot_be_one_is_named() {
         let folder = tempfile::tempdir().unwrap();
         let at = |name: &str| obstacle(&folder.path().join(name), false);
-        assert!(at("").unwrap().starts_with("a folder"));
+        assert!(at("").unwrap().starts_with("a directory"));
         assert!(obstacle(Path::new("/dev/null"), false).unwrap().starts_with("not a regular file"));
         assert_eq!(at("token.db"), None);
         assert_eq!(at("not/there/yet/token.db"), None);
